@@ -141,6 +141,9 @@ func (a *authorityDriver) run() {
 			state.Voters, state.ChangingVoters = g.voters(state.Term), a.changingVoters
 		}
 		todo, next := a.machine.Next(a.clock.Now(), state)
+		if a.machine.AwaitsTakeover(a.clock.Now()) {
+			a.clientCalls.Yield()
+		}
 		a.broadcast()
 		a.mu.Unlock()
 		a.report()

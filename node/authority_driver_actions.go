@@ -210,7 +210,7 @@ func (a *authorityDriver) fallbackConfig(root authority.Root) fallback.Config {
 	return fallback.Config{
 		Store: a.store, Shards: root.Params.Shards, Clock: a.clock, By: a.cfg.Name, Timeout: a.fallbackTimeout(),
 		Rules: a.cfg.hooks.Rules, Log: a.log, NameQuota: a.cfg.Policy.QuotaOf, CallerQuota: server.QuotaOf,
-		Peers:    fallbackPeers{a},
+		Peers: fallbackPeers{a}, Congested: a.clientCalls.Yield,
 		Key:      func(shard uint32) string { return authority.ShardKey(a.cfg.ArbiterName, root.Cluster, shard) },
 		TurnsKey: func(shard uint32) string { return authority.TurnsKey(a.cfg.ArbiterName, root.Cluster, shard) },
 	}

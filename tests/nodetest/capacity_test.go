@@ -443,6 +443,50 @@ func TestReadersEndNoLease(t *testing.T) {
 	}
 }
 
+// In a partition, both sites write every shard. That is the most that a takeover asks of the stores.
+func TestListsGiveWayToATakeover(t *testing.T) {
+	skipUnderRace(t)
+	const rate = 400 // the least in docs/reference/capacity.md
+	explore(t, scenario{config: ThreeClouds(), cost: 50, run: func(c *Cluster) {
+		var listed atomic.Int64
+		for i := range c.stores {
+			c.Store(i).limitRate(rate)
+		}
+		l := &loadTest{Cluster: c}
+		l.hold(200, 20, leases.DefaultTTL, 0, 1, 2, 3)
+		ctx, stop := context.WithCancel(context.Background())
+		var callers sync.WaitGroup
+		for i := range c.Size() {
+			c.ArbiterLink(i).SetPlan(func(call faulty.Call) (none faulty.Fault) {
+				if strings.Contains(call.Key, "/runs/") {
+					listed.Add(1)
+				}
+				return none
+			})
+			for range 5 {
+				callers.Go(func() {
+					for ; ctx.Err() == nil; pause(ctx, 200*time.Millisecond) {
+						c.Node(i).Runs().List(ctx, runs.ListRequest{Lease: "job", Limit: 1})
+					}
+				})
+			}
+		}
+		time.Sleep(3 * time.Second)
+		c.PartitionSite("a")
+		c.WaitMode(authority.Fallback)
+		time.Sleep(time.Second)
+		listed.Store(0)
+		l.checkJobsRun(1500 * time.Millisecond)
+		if n := listed.Load(); n == 0 || n > rate/10 {
+			c.Violationf("the lists made %d reads during the first renewals, want 1 to %d", n, rate/10)
+		}
+		l.checkJobsRun(8 * time.Second)
+		stop()
+		callers.Wait()
+		time.Sleep(5 * time.Second) // the queues drain
+	}})
+}
+
 // The usage is that of the third store. Holders are at both sites, and dial only their own.
 func TestLoadOnThreeStoresLosesNoLease(t *testing.T) {
 	tier.Require(t, tier.Soak)

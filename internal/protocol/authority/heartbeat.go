@@ -57,6 +57,29 @@ func (h *heartbeat) start(now clock.Instant) bool {
 	return true
 }
 
+// ownHeartbeat is the state of this node's register.
+type ownHeartbeat struct {
+	heartbeat
+	wroteAt clock.Instant // end of the latest write, or 0 if that failed
+	lost    int           // consecutive writes with an unknown outcome since the root register changed
+}
+
+// finish records the result of a write. It reports whether the arbiter showed the register's version.
+func (h *ownHeartbeat) finish(now clock.Instant, from arbiter.Version, err error) (responded bool) {
+	h.busy, h.wroteAt = false, 0
+	if h.lost++; !errors.Is(err, arbiter.ErrUnknown) {
+		h.lost = 0
+	}
+	if err == nil {
+		h.version, h.wroteAt = from+1, now
+	} else if conflict, ok := errors.AsType[*arbiter.ConflictError](err); ok { // after a restart or a lost response
+		h.version = conflict.Found.Version
+	} else {
+		return false
+	}
+	return true
+}
+
 // absentPeer is a member that this node cannot reach. At first it is neither alive nor dead.
 type absentPeer struct {
 	heartbeat
@@ -123,7 +146,7 @@ func (m *Machine) leaderMayNeedSuccessor(now clock.Instant) bool {
 // CanLead reports whether this node could open a window as a new leader. Reads do not show that, because an
 // arbiter may reject only writes (V29). It is meaningful only while the leader makes no writes.
 func (m *Machine) CanLead(now clock.Instant) bool {
-	wrote := m.heartbeatAt != 0 && now.Sub(m.heartbeatAt) <= m.lease()
+	wrote := m.heartbeat.wroteAt != 0 && now.Sub(m.heartbeat.wroteAt) <= m.lease()
 	return m.ArbiterReachable(now) && (wrote || !m.on(rules.TransferWritable))
 }
 
@@ -146,20 +169,12 @@ func (m *Machine) exchangeHeartbeats(now clock.Instant) Action {
 // HeartbeatWritten reports the result of a WriteHeartbeat.
 func (m *Machine) HeartbeatWritten(now clock.Instant, a WriteHeartbeat, err error) {
 	h := &m.heartbeat
-	h.busy, h.next, m.heartbeatAt = false, now.Add(m.lease()/10), 0
-	if m.lostHeartbeats++; !errors.Is(err, arbiter.ErrUnknown) {
-		m.lostHeartbeats = 0
-	}
-	var conflict *arbiter.ConflictError
-	switch {
-	case err == nil:
-		h.version, h.next, m.heartbeatAt = a.From+1, now.Add(m.lease()/2), now
-	case errors.As(err, &conflict): // after a restart or a lost response
-		h.version = conflict.Found.Version
-	case m.lostHeartbeats > 0 && m.cutOff(): // a takeover may wait for the next one (V30)
+	switch responded := h.finish(now, a.From, err); {
+	case !responded && h.lost > 0 && m.cutOff(): // a takeover may wait for the next one (V30)
 		h.next = a.sent.Add(m.lease() / 10)
-	case m.leaderMayNeedSuccessor(now): // retry soon, because holders have only a few seconds left
-	case !m.cutOff(): // leave a throttled arbiter to the leader
+	case err != nil && (responded || m.cutOff() || m.leaderMayNeedSuccessor(now)): // holders may have only seconds left
+		h.next = now.Add(m.lease() / 10)
+	default: // after a failure, this leaves a throttled arbiter to the leader
 		h.next = now.Add(m.lease() / 2)
 	}
 }

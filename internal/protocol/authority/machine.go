@@ -73,9 +73,7 @@ type Machine struct {
 	pendingGroup    leases.ID // formed by this node but not yet in the root register
 	changingGroup   bool      // a FormGroup or JoinGroup is in progress
 
-	heartbeat          heartbeat     // this node's register
-	heartbeatAt        clock.Instant // end of its latest write, or 0 if that failed
-	lostHeartbeats     int           // consecutive writes with an unknown outcome since the root register changed
+	heartbeat          ownHeartbeat
 	absent             []*absentPeer
 	formedAt           clock.Instant // when this node last formed a group
 	forcedRebootstraps int           // operator requests in progress
@@ -263,7 +261,7 @@ func (m *Machine) setRegister(now clock.Instant, r register) {
 		m.wantRetry = nil
 	}
 	previous := m.r.version
-	m.r, m.changedAfter, m.lostHeartbeats, m.rejected = r, m.unchangedTo, 0, false
+	m.r, m.changedAfter, m.heartbeat.lost, m.rejected = r, m.unchangedTo, 0, false
 	m.unchangedFrom, m.unchangedTo = now, now
 	m.trackWindows(now, previous)
 	if r.version > 0 {

@@ -31,6 +31,11 @@ func (m *Machine) mayTakeOver(now clock.Instant) bool {
 	return false
 }
 
+// AwaitsTakeover reports whether this node will take over from the leader unless the root register changes.
+func (m *Machine) AwaitsTakeover(now clock.Instant) bool {
+	return m.r.root.Mode == Raft && m.mayTakeOver(now)
+}
+
 // leaderUnstable reports whether the last window is closing although an election has come since, or
 // came just before it. A site that flaps wins elections, but never serves for long (V25). This lasts
 // only L/4, so that a leadership transfer or the arbiter's return causes no takeover.
@@ -70,7 +75,7 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 	if m.on(rules.TakeoverPromise) && now.Before(m.promisedUntil) {
 		return nil // this node promised the leader to wait (T1)
 	}
-	if m.on(rules.TakeoverWritable) && m.lostHeartbeats >= 2 && m.leaderStalled(now) && m.force == nil {
+	if m.on(rules.TakeoverWritable) && m.heartbeat.lost >= 2 && m.leaderStalled(now) && m.force == nil {
 		return nil // a takeover with an unknown outcome would block this node's promises (V30)
 	}
 	next := m.fallbackRoot(errors.New("the leader stopped during the import"))

@@ -34,6 +34,9 @@ type Config struct {
 	// Changed, if not nil, receives events for cached leases, in order within each shard. It is
 	// called from a Replicator goroutine with no locks held and must not block.
 	Changed func([]Event)
+	// Congested, if not nil, is called after each request while renewals compete for the arbiter, so that its other
+	// users can give way. It must not block.
+	Congested func()
 }
 
 // defaultTimeout allows for a busy arbiter in another region.

@@ -135,6 +135,9 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 	d.began.Store(0)
 	d.r.load.record(act, began, now, len(d.r.renewalSlots)+len(d.r.otherSlots), err)
 	d.r.logReachability(err)
+	if cfg.Congested != nil && d.r.load.delaysRenewals(now) {
+		cfg.Congested()
+	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if errors.Is(err, arbiter.ErrUnreachable) {

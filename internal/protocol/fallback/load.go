@@ -131,6 +131,14 @@ func (m *loadMonitor) congested(now clock.Instant) bool {
 	return now.Before(m.lateUntil) && !math.IsInf(m.spare.at(now), 1)
 }
 
+// delaysRenewals reports whether held leases depend on an arbiter that is strained or congested.
+func (m *loadMonitor) delaysRenewals(now clock.Instant) bool {
+	m.mu.Lock()
+	renews := now.Before(m.renewsUntil)
+	m.mu.Unlock()
+	return renews && (m.strained(now) || m.congested(now))
+}
+
 // slow reports whether the arbiter is strained or congested, or takes long for another reason.
 func (m *loadMonitor) slow(now clock.Instant) bool {
 	return m.strained(now) || m.congested(now) || m.roundTrip() > queueDelay

@@ -14,6 +14,9 @@ const (
 	// PostgreSQL store. The limit then grows by one in each growthStep, up to maxCalls.
 	maxCalls, minCalls = 64, 8
 	growthStep         = time.Second / 4
+	// For yieldPeriod after Limiter.Yield, the limit starts at yieldCalls instead, and grows in steps of yieldStep.
+	yieldCalls             = 1
+	yieldPeriod, yieldStep = 2 * time.Second, time.Second
 	// A store that throttles needs a low rate instead. For failurePeriod after a failure, there are only
 	// failedCalls slots, and each stays idle for failurePause after a call.
 	failedCalls   = 2
@@ -29,6 +32,7 @@ const (
 type pacer struct {
 	mu               sync.Mutex // guards the fields below
 	slowAt, failedAt time.Time
+	yieldedAt        time.Time
 	found, missing   baseline         // a replicated arbiter needs a second round trip for a missing register
 	failure          error            // at failedAt
 	roundTrips       [5]time.Duration // of the latest observed reads, oldest first
@@ -37,10 +41,14 @@ type pacer struct {
 func (p *pacer) limit() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	calls := minCalls + time.Since(p.slowAt)/growthStep
+	if time.Since(p.yieldedAt) < yieldPeriod {
+		calls = yieldCalls + time.Since(p.slowAt)/yieldStep
+	}
 	if time.Since(p.failedAt) < failurePeriod {
 		return failedCalls
 	}
-	return int(min(minCalls+time.Since(p.slowAt)/growthStep, maxCalls))
+	return int(min(calls, maxCalls))
 }
 
 func (p *pacer) recordSlow() {

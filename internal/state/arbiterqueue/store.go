@@ -115,6 +115,14 @@ func (s store) CompareAndSwap(ctx context.Context, key string, from arbiter.Vers
 // Observe returns a store for the calls that leases depend on. They never wait, and their failures slow down l.
 func (l *Limiter) Observe(s arbiter.Store) arbiter.Store { return observed{&l.pacer, s} }
 
+// Yield notes that held leases need all of the arbiter's capacity just now. If l's own calls are slow too, it
+// then makes almost none. Otherwise they would keep a fixed share of a saturated arbiter.
+func (l *Limiter) Yield() {
+	l.pacer.mu.Lock()
+	defer l.pacer.mu.Unlock()
+	l.pacer.yieldedAt = time.Now()
+}
+
 // RoundTrip returns the median duration of the last five successful reads through Observe, or 0 before the third.
 func (l *Limiter) RoundTrip() time.Duration {
 	l.pacer.mu.Lock()
