@@ -67,16 +67,14 @@ func (a *authorityDriver) checkSuccessor(successor directory.Peer) error {
 	a.view(func(m *authority.Machine, now clock.Instant) {
 		proved, rejected = slices.Contains(m.Successors(now), successor.Name), m.WriteRejected()
 	})
-	name, began := "the current leader", a.clock.Now()
+	name := "the current leader"
 	switch {
 	case proved:
 		return nil
 	case successor.NoArbiter:
 		name = successor.Name
-	case !rejected: // members report failing writes only after several seconds
-		if a.probe(); a.writes.Succeeded(a.clock.Now().Sub(began) + time.Millisecond) {
-			return nil
-		}
+	case !rejected && a.testWrite(time.Millisecond): // members report failing writes only after several seconds
+		return nil
 	}
 	return errs.Errorf(leases.ErrUnavailable, "cannot transfer leadership: %s cannot write to the arbiter, "+
 		"which a new leader must do before it serves; run coordd arbiter check", name)

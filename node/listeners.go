@@ -83,7 +83,7 @@ func (ls *listeners) open(ctx context.Context) error {
 }
 
 // enforceRevocations closes the connections that each reload of the policy revokes, and replaces the key
-// that their owners may know.
+// that their owners may know. Each pass closes them first, because a reload may have come with the timer.
 func (ls *listeners) enforceRevocations() {
 	for {
 		reloaded, key := ls.cfg.Policy.Reloaded(), ls.ticketKey()

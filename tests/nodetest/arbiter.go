@@ -1,6 +1,9 @@
 package nodetest
 
 import (
+	"slices"
+	"strings"
+
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
@@ -28,6 +31,23 @@ func (c *Cluster) CutArbiter(nodes ...int) {
 		})
 	}
 }
+
+// failWrites applies a fault to the given nodes' writes of the keys that start with prefix. No nodes means all.
+func (c *Cluster) failWrites(prefix string, kind faulty.Kind, nodes ...int) {
+	for i, m := range c.members {
+		if len(nodes) > 0 && !slices.Contains(nodes, i) {
+			continue
+		}
+		m.arbiterLink.SetPlan(func(call faulty.Call) (f faulty.Fault) {
+			if call.Swap && strings.HasPrefix(call.Key, prefix) {
+				f.Kind = kind
+			}
+			return f
+		})
+	}
+}
+
+func (c *Cluster) rejectWrites(i int) { c.failWrites("", faulty.Throttled, i) }
 
 // HealArbiter removes all arbiter faults.
 func (c *Cluster) HealArbiter() {

@@ -14,9 +14,6 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/transport"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -410,19 +407,6 @@ func (c *Cluster) remove(name string) {
 		c.Logf("remove %s: %v", name, err)
 		return err == nil
 	})
-}
-
-func (c *Cluster) forwardRemove(leader, by int, name string) error {
-	conn, err := transport.NewClientConn(c.Addr(leader), nil, c.Net.Host("operator"))
-	if err != nil {
-		return err
-	}
-	defer conn.Close()
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-	defer cancel()
-	_, err = peerv1.NewPeerClient(conn).Admin(ctx,
-		&peerv1.AdminRequest{ForwardedBy: c.serverID(by), Remove: &adminv1.RemoveRequest{Name: name}})
-	return err
 }
 
 // waitRemoved waits until no running node lists the member.

@@ -85,15 +85,6 @@ func TestHealthChecksFollowLeaseService(t *testing.T) {
 	})
 }
 
-func (c *Cluster) rejectWrites(i int) {
-	c.ArbiterLink(i).SetPlan(func(call faulty.Call) (f faulty.Fault) {
-		if call.Swap {
-			f.Kind = faulty.Throttled
-		}
-		return f
-	})
-}
-
 func TestIdleMemberReportsRejectedWrites(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		cfg := arbiterConfig()

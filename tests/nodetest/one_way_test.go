@@ -88,13 +88,8 @@ func TestLeaderIsNotIgnoredWithoutAWritableArbiter(t *testing.T) {
 			explore(t, scenario{config: TwoSites(), cost: 6, oneStore: true, run: func(c *Cluster) {
 				_, other := c.LeaderSite()
 				jobs, leader := c.startJobs(other, 4), c.Leader()
-				for i := range c.Size() {
-					c.ArbiterLink(i).SetPlan(func(call faulty.Call) (f faulty.Fault) {
-						if call.Swap || !readable {
-							f.Kind = faulty.Unreachable
-						}
-						return f
-					})
+				if c.failWrites("", faulty.Unreachable); !readable {
+					c.CutArbiter(0, 1, 2, 3)
 				}
 				time.Sleep(2 * authority.DefaultLease)
 				for _, i := range c.NodesAt(other) {

@@ -13,8 +13,6 @@ import (
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
 // handshakeQueue models the CPU that all handshakes share. A handshake uses its share even if the
@@ -171,18 +169,4 @@ func TestTransfersToACrashedMemberDoNotBlockTheLeader(t *testing.T) {
 			c.Violationf("%w", err)
 		}
 	}})
-}
-
-// transferLeadership sends an operator's request to the leader. to may be empty.
-func (c *Cluster) transferLeadership(leader int, to string) error {
-	conn, err := transport.NewClientConn(c.Addr(leader), nil, c.Net.Host("operator"))
-	if err != nil {
-		c.t.Fatal(err)
-	}
-	defer conn.Close()
-	_, err = peerv1.NewPeerClient(conn).Admin(c.within(5*time.Second), &peerv1.AdminRequest{
-		ForwardedBy:        c.serverID((leader + 2) % c.Size()),
-		TransferLeadership: &adminv1.TransferLeadershipRequest{To: to},
-	})
-	return transport.FromGRPC(err)
 }

@@ -2,7 +2,6 @@ package nodetest
 
 import (
 	"math/rand/v2"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -215,18 +214,6 @@ func TestLeaderStaysWhileArbiterIsReadOnly(t *testing.T) {
 				c.checkSurvivors(jobs)
 				c.HealArbiter()
 			}})
-		})
-	}
-}
-
-// failWrites applies a fault to every node's writes of the keys that start with prefix.
-func (c *Cluster) failWrites(prefix string, kind faulty.Kind) {
-	for i := range c.Size() {
-		c.ArbiterLink(i).SetPlan(func(call faulty.Call) (f faulty.Fault) {
-			if call.Swap && strings.HasPrefix(call.Key, prefix) {
-				f.Kind = kind
-			}
-			return f
 		})
 	}
 }
