@@ -207,7 +207,9 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 		s.Arbiter = h.Health()
 	}
 	if err := a.writes.Err(); err != nil && s.Arbiter.Reachable {
-		s.Arbiter.Reachable, s.Arbiter.Err = false, err
+		if s.Arbiter.Reachable, s.Arbiter.Err = false, err; len(s.Arbiter.Stores) == 1 { // it reports only its reads
+			s.Arbiter.Stores[0].Reachable, s.Arbiter.Stores[0].Err = false, err
+		}
 	}
 	if len(s.Arbiter.Stores) == 0 {
 		s.Arbiter.Stores = []arbiter.Health{s.Arbiter}

@@ -1,7 +1,6 @@
 package transport_test
 
 import (
-	"bytes"
 	"context"
 	"log/slog"
 	"net"
@@ -11,6 +10,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
@@ -202,7 +202,7 @@ func (peers) Hello(context.Context, *peerv1.HelloRequest) (*peerv1.HelloResponse
 type node struct {
 	*server.Server
 	addr string
-	log  *lockedBuffer
+	log  *syncbuf.Buffer
 	stop func()
 }
 
@@ -220,7 +220,7 @@ func launch(t testing.TB, b *backend, changes ...func(*server.Config)) *node {
 	if err != nil {
 		t.Fatal(err)
 	}
-	log := new(lockedBuffer)
+	log := new(syncbuf.Buffer)
 	cfg := server.Config{
 		Listener: l, Sessions: b, Peer: peers{}, Log: slog.New(slog.NewTextHandler(log, nil)),
 		Status: func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
@@ -243,23 +243,6 @@ func launch(t testing.TB, b *backend, changes ...func(*server.Config)) *node {
 	})
 	t.Cleanup(n.stop)
 	return n
-}
-
-type lockedBuffer struct {
-	mu  sync.Mutex
-	buf bytes.Buffer
-}
-
-func (b *lockedBuffer) Write(p []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.buf.Write(p)
-}
-
-func (b *lockedBuffer) String() string {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.buf.String()
 }
 
 func dial(t testing.TB, cfg transport.DialConfig) *transport.Conn {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -23,7 +24,7 @@ type balancedClient struct {
 	conn    *transport.Conn
 	network *network
 	session leases.Session
-	log     lockedBuffer
+	log     syncbuf.Buffer
 }
 
 func newBalancedClient(t *testing.T, f *memnet.Fabric) *balancedClient {

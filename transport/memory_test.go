@@ -20,6 +20,7 @@ import (
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -86,7 +87,7 @@ func TestMemoryIsCountedAgainstItsRule(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
-				f, ca, log := memnet.New(1), newTestCA(t), new(lockedBuffer)
+				f, ca, log := memnet.New(1), newTestCA(t), new(syncbuf.Buffer)
 				serveWithoutMemory(t, f.Host("n1"), ca.load("n1"), slog.New(slog.NewTextHandler(log, nil)))
 				c := client{
 					T:    t,

@@ -11,6 +11,7 @@ import (
 
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
@@ -298,7 +299,7 @@ func TestFailedWithdrawalIsLoggedAndDoesNotBlockClose(t *testing.T) {
 				return leases.Grant{}, leases.ErrUnknownOutcome
 			}}
 			for _, closing := range []bool{true, false} {
-				f, log := memnet.New(1), new(lockedBuffer)
+				f, log := memnet.New(1), new(syncbuf.Buffer)
 				stop := serveOn(t, f.Host("n1"), b, logTo(log))
 				cc, err := transport.NewClientConn("n1:7420", nil, f.Host("client"))
 				if err != nil {

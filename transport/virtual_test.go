@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -157,7 +158,7 @@ func serveOn(t *testing.T, h *memnet.Host, b *backend, changes ...func(*server.C
 	}
 }
 
-func logTo(log *lockedBuffer) func(*server.Config) {
+func logTo(log *syncbuf.Buffer) func(*server.Config) {
 	return func(cfg *server.Config) { cfg.Log = slog.New(slog.NewTextHandler(log, nil)) }
 }
 

@@ -49,7 +49,10 @@ var tcpSettings = map[string]string{
 	"tcp_keepalives_idle": "2", "tcp_keepalives_interval": "1", "tcp_keepalives_count": "3", "tcp_user_timeout": "5000",
 }
 
-var errStandby = errs.Errorf(nil, "the server is a standby; use the address of the primary")
+var (
+	errStandby  = errs.Errorf(nil, "the server is a standby; use the address of the primary")
+	errReadOnly = errs.Errorf(nil, "the database is read-only; check the server's disk space and settings")
+)
 
 // Store is an arbiter.Lister backed by one table, with up to 16 connections. Call Close when done.
 // A missing table is an error, not an empty store.
@@ -200,6 +203,8 @@ func execute(ctx context.Context, conn *pgxpool.Conn, statements []*statement) r
 	switch {
 	case len(results) > 0 && len(results[0].Rows) > 0 && string(results[0].Rows[0][0]) == "true":
 		r.outcome, r.err = remote.Rejected, errStandby
+	case hasCode(err, codeReadOnly):
+		r.err = errReadOnly
 	case hasCode(err, codeNoTable):
 		r.err = arbiter.ErrNoStore
 	case err == nil:
@@ -223,7 +228,7 @@ func classify(err error) remote.Outcome {
 	case hasCode(err, "40001", "40P01", "55P03"): // serialization failure, deadlock, lock timeout
 		return remote.Retryable
 	// bad data, constraint, read-only, no schema, no table or access
-	case hasCode(err, "22", "23", "25006", "3F", "42"):
+	case hasCode(err, "22", "23", codeReadOnly, "3F", "42"):
 		return remote.Rejected
 	}
 	return remote.Lost

@@ -149,6 +149,17 @@ func TestLoginAtAPooler(t *testing.T) {
 	}
 }
 
+func TestReadOnlyDatabaseIsNamed(t *testing.T) {
+	s := createLocal(t)
+	exec(t, s, "CREATE TABLE read_only (LIKE %s INCLUDING ALL)")
+	defer exec(t, s, "DROP TABLE read_only, %s")
+	t.Setenv("PGOPTIONS", "-c default_transaction_read_only=on")
+	err := openAt(t, address(t), Config{Table: "read_only"}).CompareAndSwap(t.Context(), "k", 0, arbiter.Write{})
+	if !errors.Is(err, errReadOnly) || !errors.Is(err, arbiter.ErrUnreachable) {
+		t.Errorf("got %v, want a rejection with %q", err, errReadOnly)
+	}
+}
+
 func TestStandbyIsRefused(t *testing.T) {
 	s := createLocal(t)
 	exec(t, s, "CREATE SCHEMA IF NOT EXISTS standby; CREATE TABLE standby.copy (LIKE %s);"+

@@ -16,7 +16,8 @@ const (
 		((SELECT sum(numbackends) FROM pg_stat_database) * 100 / current_setting('max_connections')::int)::text
 		FROM pg_class WHERE oid = $1::text::regclass`
 
-	codeNoTable = "42P01"
+	codeNoTable  = "42P01"
+	codeReadOnly = "25006"
 )
 
 // Create creates the table if it is missing. Otherwise it needs only the SELECT privilege.

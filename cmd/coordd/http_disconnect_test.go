@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -375,7 +376,7 @@ func (h *disconnects) afterResponse(t *testing.T) {
 		for source, req := range acquireBodies(h.name(), 0) {
 			name := req["name"].(string)
 			line := append(postArgs(url+"/v1/acquire", req), "--next", "-sS", "--noproxy", "*", "-N", url+"/v1/watch")
-			cmd, logs := curlCommand(t, line...), new(syncBuffer)
+			cmd, logs := curlCommand(t, line...), new(syncbuf.Buffer)
 			cmd.Stdout = logs
 			if err := cmd.Start(); err != nil {
 				t.Fatal(err)

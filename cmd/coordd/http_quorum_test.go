@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
@@ -281,7 +282,7 @@ func testHTTPClosing(t *testing.T, s *testCluster) {
 	}()
 	eventually(t, 20*time.Second, "one waits", func() bool { return len(queueAt(t, s.url(leader), "closing")) == 1 })
 	watch := curlCommand(t, "-N", s.url(ending)+"/v1/watch")
-	watched := new(syncBuffer)
+	watched := new(syncbuf.Buffer)
 	watch.Stdout, watch.Stderr = watched, new(bytes.Buffer)
 	if err := watch.Start(); err != nil {
 		t.Fatal(err)

@@ -23,6 +23,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/gatewaytest"
 	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
@@ -416,7 +417,7 @@ func testHTTPMissed(t *testing.T, addrs []string) {
 
 // A stalled watcher does not block writes, and gets MISSED when it resumes.
 func testHTTPSlowWatcher(t *testing.T, addrs []string) {
-	watch, stream := curlCommand(t, "-N", httpURL(addrs[1])+"/v1/watch"), new(syncBuffer)
+	watch, stream := curlCommand(t, "-N", httpURL(addrs[1])+"/v1/watch"), new(syncbuf.Buffer)
 	watch.Stdout = stream
 	if err := watch.Start(); err != nil {
 		t.Fatal(err)

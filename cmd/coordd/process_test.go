@@ -7,7 +7,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -16,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -24,26 +24,8 @@ type process struct {
 	t     *testing.T
 	args  []string
 	cmd   *exec.Cmd
-	out   syncBuffer    // stdout and stderr
-	ended chan struct{} // closed when the process has ended
-}
-
-// syncBuffer collects output. It is safe for concurrent use.
-type syncBuffer struct {
-	mu sync.Mutex // guards b
-	b  strings.Builder
-}
-
-func (l *syncBuffer) Write(p []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.b.Write(p)
-}
-
-func (l *syncBuffer) String() string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.b.String()
+	out   syncbuf.Buffer // stdout and stderr
+	ended chan struct{}  // closed when the process has ended
 }
 
 // launch starts the built binary.

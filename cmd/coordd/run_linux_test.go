@@ -18,6 +18,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/leasecmd"
 	"github.com/coordd/coordd/internal/testing/ports"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -26,7 +27,7 @@ type wrapper struct {
 	*exec.Cmd
 	t      *testing.T
 	out    *bufio.Reader // the command's stdout
-	stderr *syncBuffer
+	stderr *syncbuf.Buffer
 	ended  chan struct{}
 }
 
@@ -34,7 +35,7 @@ type wrapper struct {
 // command.
 func startRun(t *testing.T, addr string, args ...string) *wrapper {
 	t.Helper()
-	h := &wrapper{t: t, stderr: new(syncBuffer), ended: make(chan struct{})}
+	h := &wrapper{t: t, stderr: new(syncbuf.Buffer), ended: make(chan struct{})}
 	h.Cmd = exec.Command(binary(t), append([]string{"run"}, args...)...)
 	h.Env = append(environ(t), "COORDD_ADDR="+addr)
 	h.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // detach from the test's terminal
@@ -156,7 +157,7 @@ func testRunCommand(t *testing.T, addr string) {
 		`echo "$COORDD_LEASE $COORDD_FENCING_TOKEN $COORDD_ADDR $1"; cat; echo oops >&2; exit 7`, "sh", "--an argument")
 	cmd.Env = append(environ(t), "COORDD_LEASE=another")
 	cmd.Stdin = strings.NewReader("input\n")
-	var stderr syncBuffer
+	var stderr syncbuf.Buffer
 	cmd.Stderr = &stderr
 	out, _ := cmd.Output()
 	if got := cmd.ProcessState.ExitCode(); got != 7 {

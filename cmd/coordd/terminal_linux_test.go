@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 )
 
 // ptySession is a program on a pseudo-terminal.
@@ -23,7 +24,7 @@ type ptySession struct {
 	t      *testing.T
 	cmd    *exec.Cmd
 	screen *os.File
-	shown  syncBuffer
+	shown  syncbuf.Buffer
 	ended  chan struct{}
 }
 

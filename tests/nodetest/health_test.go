@@ -19,6 +19,7 @@ import (
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
@@ -88,7 +89,8 @@ func TestHealthChecksFollowLeaseService(t *testing.T) {
 func TestIdleMemberReportsRejectedWrites(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		cfg := arbiterConfig()
-		cfg.Nodes = 2
+		var log syncbuf.Buffer
+		cfg.Nodes, cfg.Log = 2, slog.New(slog.NewTextHandler(&log, nil))
 		c := New(t, cfg)
 		leader := c.Leader()
 		follower := 1 - leader
@@ -108,8 +110,13 @@ func TestIdleMemberReportsRejectedWrites(t *testing.T) {
 		time.Sleep(2 * cfg.Arbiter.Lease)
 		c.wantChecks("with writes restored", "ready renew grant", follower)
 		c.wantChecks("in fallback mode", "", leader)
-		if got := c.Node(leader).Status().Authority.Arbiter; got.Err == nil {
+		if got := c.Node(leader).Status().Authority.Arbiter; got.Err == nil || got.Stores[0].Reachable {
 			t.Errorf("got %+v, want the error of the writes", got)
+		}
+		for _, want := range []string{"cannot write to the arbiter", "can write to the arbiter again"} {
+			if !strings.Contains(log.String(), want) {
+				t.Errorf("the log lacks %q", want)
+			}
 		}
 	})
 }

@@ -1,7 +1,6 @@
 package gateway_test
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"io"
@@ -15,6 +14,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/gateway"
 )
@@ -178,7 +178,7 @@ type testServer struct {
 	url    string
 	addr   string
 	client *http.Client
-	log    *lockedBuffer
+	log    *syncbuf.Buffer
 	stop   func()
 }
 
@@ -197,7 +197,7 @@ func serve(t testing.TB, c coorddv1.CoorddServer, changes ...func(*gateway.Confi
 // serveOn creates a gateway on l without starting it.
 func serveOn(t testing.TB, l net.Listener, c coorddv1.CoorddServer, changes ...func(*gateway.Config)) *testServer {
 	t.Helper()
-	log := new(lockedBuffer)
+	log := new(syncbuf.Buffer)
 	cfg := gateway.Config{
 		Listener: l, Cluster: c, Ready: func(context.Context) error { return nil },
 		Log: slog.New(slog.NewTextHandler(log, nil)),
@@ -311,21 +311,4 @@ func within[T any](t testing.TB, what string, c <-chan T) T {
 		t.Fatalf("timed out waiting for %s", what)
 		panic("not reached")
 	}
-}
-
-type lockedBuffer struct {
-	mu sync.Mutex // guards b
-	b  bytes.Buffer
-}
-
-func (l *lockedBuffer) Write(p []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.b.Write(p)
-}
-
-func (l *lockedBuffer) String() string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.b.String()
 }

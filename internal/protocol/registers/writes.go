@@ -1,6 +1,7 @@
 package registers
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -58,5 +59,5 @@ func (m *WriteMonitor) ErrAfter(tolerance time.Duration) error {
 	if m.lastErr == nil || m.last.Sub(m.firstFailure) < tolerance {
 		return nil
 	}
-	return fmt.Errorf("writes fail: %w", m.lastErr)
+	return fmt.Errorf("writes fail: %w", cmp.Or(arbiter.Cause(m.lastErr), m.lastErr))
 }

@@ -1,7 +1,10 @@
 package arbiterqueue
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"math"
 	"sync"
 	"time"
 
@@ -30,25 +33,45 @@ const (
 
 // pacer adapts the calls in progress to the arbiter. It is safe for concurrent use.
 type pacer struct {
-	mu               sync.Mutex // guards the fields below
-	slowAt, failedAt time.Time
-	yieldedAt        time.Time
-	found, missing   baseline         // a replicated arbiter needs a second round trip for a missing register
-	failure          error            // at failedAt
+	mu                sync.Mutex // guards the fields below
+	slowAt, yieldedAt time.Time
+	found, missing    baseline // a replicated arbiter needs a second round trip for a missing register
+	// A rejected write limits only writes, so that a read-only arbiter still shows its run records.
+	failed, rejected failure
 	roundTrips       [5]time.Duration // of the latest observed reads, oldest first
+}
+
+// failure is the latest failed call of one kind.
+type failure struct {
+	cause error
+	at    time.Time
+}
+
+// recent returns the cause if the failure was within failurePeriod, or nil.
+func (f failure) recent() error {
+	if time.Since(f.at) >= failurePeriod {
+		return nil
+	}
+	return f.cause
 }
 
 func (p *pacer) limit() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	calls := minCalls + time.Since(p.slowAt)/growthStep
-	if time.Since(p.yieldedAt) < yieldPeriod {
-		calls = yieldCalls + time.Since(p.slowAt)/yieldStep
+	switch {
+	case p.failed.recent() != nil:
+		return failedCalls
+	case time.Since(p.yieldedAt) < yieldPeriod:
+		return int(min(yieldCalls+time.Since(p.slowAt)/yieldStep, maxCalls))
 	}
-	if time.Since(p.failedAt) < failurePeriod {
+	return int(min(minCalls+time.Since(p.slowAt)/growthStep, maxCalls))
+}
+
+func (p *pacer) writeLimit() int {
+	if _, rejected := p.recentFailures(); rejected != nil {
 		return failedCalls
 	}
-	return int(min(calls, maxCalls))
+	return math.MaxInt
 }
 
 func (p *pacer) recordSlow() {
@@ -107,31 +130,32 @@ func (p *pacer) recordRoundTrip(took time.Duration) {
 	p.roundTrips[copy(p.roundTrips[:], p.roundTrips[1:])] = took
 }
 
-// record takes the result of any call.
-func (p *pacer) record(err error) {
+// record takes the result of a call with the given context.
+func (p *pacer) record(ctx context.Context, write bool, err error) {
 	if !errs.IsAny(err, arbiter.ErrUnreachable, arbiter.ErrUnknown) ||
 		errs.IsAny(err, arbiter.ErrDamaged, arbiter.ErrNotRegister, context.Canceled) {
 		return
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.failure, p.failedAt, p.slowAt = arbiter.Cause(err), time.Now(), time.Now()
+	latest := &p.failed
+	if write && ctx.Err() == nil && errors.Is(err, arbiter.ErrUnreachable) {
+		latest = &p.rejected
+	}
+	*latest, p.slowAt = failure{cmp.Or(arbiter.Cause(err), err), time.Now()}, time.Now()
 }
 
-// recentFailure returns the cause of a failure within failurePeriod, or nil.
-func (p *pacer) recentFailure() error {
+func (p *pacer) recentFailures() (failed, rejected error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if time.Since(p.failedAt) >= failurePeriod {
-		return nil
-	}
-	return p.failure
+	return p.failed.recent(), p.rejected.recent()
 }
 
-// pause returns how long a slot stays idle after a call.
-func (p *pacer) pause() time.Duration {
-	if p.recentFailure() != nil {
-		return failurePause
+// leave frees a slot of q after a pause, which is long if there is a recent failure.
+func leave(q *Queue, recent error) {
+	pause := time.Millisecond // or a new request would pass the caller's next call
+	if recent != nil {
+		pause = failurePause
 	}
-	return time.Millisecond // or a new request would pass the caller's next call
+	time.AfterFunc(pause, q.Leave)
 }

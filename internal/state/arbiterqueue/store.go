@@ -1,6 +1,7 @@
 package arbiterqueue
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -30,6 +31,7 @@ type Limiter struct {
 	ctx      context.Context
 	rule     func(context.Context) string
 	queue    *Queue
+	writes   *Queue       // entered before queue
 	requests atomic.Int64 // that have had a slot
 	pacer    pacer
 }
@@ -37,7 +39,7 @@ type Limiter struct {
 // New returns a Limiter whose calls end with ctx. rule identifies the policy rule of a call.
 func New(ctx context.Context, rule func(context.Context) string) *Limiter {
 	l := &Limiter{ctx: ctx, rule: rule}
-	l.queue = NewQueue(l.pacer.limit)
+	l.queue, l.writes = NewQueue(l.pacer.limit), NewQueue(l.pacer.writeLimit)
 	return l
 }
 
@@ -78,12 +80,12 @@ type store struct {
 }
 
 func (s store) Load(ctx context.Context, key string) (arbiter.Register, error) {
-	if err := s.limiter.enter(ctx, Normal); err != nil {
+	if err := s.limiter.enter(ctx, s.limiter.queue, Normal); err != nil {
 		return arbiter.Register{}, arbiter.Unreachable(key, err)
 	}
 	ctx, cancel := s.limiter.limitCall(ctx)
 	defer cancel()
-	r, ok := s.limiter.run(ctx, s.limiter.pacer.slowRead(), func(ctx context.Context) (r result) {
+	r, ok := s.limiter.run(ctx, false, func(ctx context.Context) (r result) {
 		began := time.Now()
 		if r.register, r.err = s.next.Load(ctx, key); r.err == nil {
 			s.limiter.pacer.recordRead(time.Since(began), r.register.Version > 0)
@@ -97,13 +99,20 @@ func (s store) Load(ctx context.Context, key string) (arbiter.Register, error) {
 }
 
 func (s store) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
-	if err := s.limiter.enter(ctx, Urgent); err != nil { // a write follows a read
+	if err := s.limiter.enter(ctx, s.limiter.writes, Urgent); err != nil {
+		return arbiter.Unreachable(key, err)
+	}
+	defer func() {
+		_, rejected := s.limiter.pacer.recentFailures()
+		leave(s.limiter.writes, rejected)
+	}()
+	if err := s.limiter.enter(ctx, s.limiter.queue, Urgent); err != nil { // a write follows a read
 		return arbiter.Unreachable(key, err)
 	}
 	ctx, cancel := s.limiter.limitCall(ctx)
 	defer cancel()
 	w.Data = slices.Clone(w.Data) // the call may outlast this method
-	r, ok := s.limiter.run(ctx, minCallTime, func(ctx context.Context) result {
+	r, ok := s.limiter.run(ctx, true, func(ctx context.Context) result {
 		return result{err: s.next.CompareAndSwap(ctx, key, from, w)}
 	})
 	if !ok {
@@ -140,7 +149,7 @@ type observed struct {
 func (s observed) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	began := time.Now()
 	r, err := s.next.Load(ctx, key)
-	if s.pacer.record(err); err == nil {
+	if s.pacer.record(ctx, false, err); err == nil {
 		s.pacer.recordRoundTrip(time.Since(began))
 	}
 	return r, err
@@ -148,12 +157,12 @@ func (s observed) Load(ctx context.Context, key string) (arbiter.Register, error
 
 func (s observed) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
 	err := s.next.CompareAndSwap(ctx, key, from, w)
-	s.pacer.record(err)
+	s.pacer.record(ctx, true, err)
 	return err
 }
 
-// enter takes a slot for run.
-func (l *Limiter) enter(ctx context.Context, rank Rank) error {
+// enter takes a slot of q.
+func (l *Limiter) enter(ctx context.Context, q *Queue, rank Rank) error {
 	if err := arbiter.ContextErr(ctx); err != nil {
 		return err
 	}
@@ -171,13 +180,13 @@ func (l *Limiter) enter(ctx context.Context, rank Rank) error {
 	} else if request != nil {
 		rank = Rank(request.Load())
 	}
-	if !l.queue.Enter(ctx, rule, rank) {
-		if err := l.pacer.recentFailure(); err != nil {
+	if !q.Enter(ctx, rule, rank) {
+		if err := cmp.Or(l.pacer.recentFailures()); err != nil {
 			return errs.Errorf(errBusy, "%v", err)
 		}
 		return errBusy
 	}
-	if first {
+	if first && q == l.queue {
 		request.Store(l.requests.Add(1))
 	}
 	return nil
@@ -190,16 +199,20 @@ type result struct {
 
 // run makes a call and then frees its slot. It returns false if the call outlasts its caller. The call has no
 // deadline, because the store would count a client's short one as its own failure.
-func (l *Limiter) run(ctx context.Context, slow time.Duration, call func(context.Context) result) (result, bool) {
-	done, began := make(chan result, 1), time.Now()
+func (l *Limiter) run(ctx context.Context, write bool, call func(context.Context) result) (result, bool) {
+	done, began, slow := make(chan result, 1), time.Now(), minCallTime
+	if !write {
+		slow = l.pacer.slowRead()
+	}
 	own, cancel := context.WithCancelCause(l.ctx)
 	go func() {
 		defer cancel(nil)
 		timer := time.AfterFunc(slow, l.pacer.recordSlow) // a call that hangs counts before it ends
 		r := call(own)
 		timer.Stop()
-		l.pacer.record(r.err)
-		time.AfterFunc(l.pacer.pause(), l.queue.Leave)
+		l.pacer.record(own, write, r.err)
+		failed, _ := l.pacer.recentFailures()
+		leave(l.queue, failed)
 		done <- r
 	}()
 	select {

@@ -201,3 +201,45 @@ func TestSilentStoreKeepsNoSlots(t *testing.T) {
 		}
 	})
 }
+
+type readOnly struct {
+	arbiter.Store
+	writes atomic.Int64
+}
+
+func (s *readOnly) CompareAndSwap(_ context.Context, key string, _ arbiter.Version, _ arbiter.Write) error {
+	s.writes.Add(1)
+	return arbiter.Unreachable(key, errors.New("read-only"))
+}
+
+func TestRejectedWritesLimitOnlyWrites(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		p, _ := newPool(t, 10*time.Millisecond)
+		store := &readOnly{Store: p}
+		s := New(t.Context(), func(context.Context) string { return "" }).Limit(store)
+		ctx, stop := context.WithTimeout(t.Context(), 10*time.Second)
+		defer stop()
+		var writers sync.WaitGroup
+		for range 20 {
+			writers.Go(func() {
+				for ; ctx.Err() == nil; time.Sleep(time.Millisecond) {
+					_ = s.CompareAndSwap(ctx, "k", 0, arbiter.Write{})
+				}
+			})
+		}
+		time.Sleep(time.Second)
+		began := time.Now()
+		for range 100 {
+			if _, err := s.Load(ctx, "k"); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if took := time.Since(began); took > 200*p.roundTrip {
+			t.Errorf("100 reads took %v", took)
+		}
+		if writers.Wait(); store.writes.Load() > 70 {
+			t.Errorf("got %d writes in 10s, want about 4 per second", store.writes.Load())
+		}
+		time.Sleep(failurePause)
+	})
+}
