@@ -96,7 +96,7 @@ func TestOverriddenConfigIsValidated(t *testing.T) {
 func TestServeCheckOnlyValidates(t *testing.T) {
 	data := filepath.Join(t.TempDir(), "data")
 	file := tempFile(t, "name: n1\nbootstrap: true\nlisten: 127.0.0.1:1\ndata-dir: "+data+"\n")
-	if got := inProcess(t, "serve", "--config", file, "--check"); got != (result{}) {
+	if got := inProcess(t, "serve", "--config", file, "--check"); got != validConfig {
 		t.Errorf("got %+v, want success", got)
 	}
 	if _, err := os.Stat(data); !os.IsNotExist(err) {
@@ -108,11 +108,13 @@ func TestServeCheckOnlyValidates(t *testing.T) {
 		"--check", "--listen", "0.0.0.0:1", "--advertise", "10.0.0.1:1"), cli.ExitUsage, "--insecure")
 }
 
+var validConfig = result{stdout: "The configuration is valid.\n"}
+
 func TestSampleConfigIsValid(t *testing.T) {
 	const sample = "../../deploy/coordd.yaml"
 	tls := newCertAuthority(t).issue("node")
 	if got := inProcess(t, "serve", "--config", sample, "--check", "--advertise", "127.0.0.1:7420", "--cert", tls.cert,
-		"--key", tls.key, "--ca", tls.ca); got != (result{}) {
+		"--key", tls.key, "--ca", tls.ca); got != validConfig {
 		t.Errorf("got %+v, want success", got)
 	}
 }

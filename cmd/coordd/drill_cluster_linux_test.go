@@ -63,13 +63,13 @@ func TestEnableDrillsNeedsTLS(t *testing.T) {
 		"serve", "--check", "--name", "n1", "--data-dir", t.TempDir(), "--bootstrap", "--enable-drills",
 		"--insecure", "--listen",
 	}
-	if got := inProcess(t, append(line, "127.0.0.1:1")...); got != (result{}) {
+	if got := inProcess(t, append(line, "127.0.0.1:1")...); got != validConfig {
 		t.Errorf("on loopback: got %+v, want success", got)
 	}
 	wantFailure(t, inProcess(t, append(line, "10.0.0.1:1")...), cli.ExitUsage, "--enable-drills requires TLS")
 	pki := newCertAuthority(t).issue("node")
 	if got := inProcess(t, append(line, "10.0.0.1:1", "--advertise", "127.0.0.1:1", "--cert", pki.cert,
-		"--key", pki.key, "--ca", pki.ca)...); got != (result{}) {
+		"--key", pki.key, "--ca", pki.ca)...); got != validConfig {
 		t.Errorf("with TLS: got %+v, want success", got)
 	}
 }

@@ -203,7 +203,7 @@ func TestStatusWithoutCluster(t *testing.T) {
 		strings.Contains(got.stderr, "context deadline") || strings.Count(got.stderr, "\n") != 1 {
 		t.Errorf("got %+v, want code %d and one line that names %s", got, cli.ExitUnavailable, addr)
 	}
-	if !strings.HasPrefix(got.stdout, "UNAVAILABLE: no member responded") {
+	if !strings.HasPrefix(got.stdout, "UNAVAILABLE: no member returned its status") {
 		t.Errorf("got %q, want the verdict", got.stdout)
 	}
 	if took := time.Since(startTime); took > 5*time.Second {

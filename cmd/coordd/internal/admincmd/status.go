@@ -57,7 +57,7 @@ NAME, it acts as coordd lease get.`,
 			})
 			if cli.ExitCode(err) == cli.ExitUnavailable {
 				view.verdict = &coorddv1.Verdict{Health: health.Unavailable, Problems: []*coorddv1.Problem{{
-					Cause:    "no member responded at " + op.Addrs.String(),
+					Cause:    "no member returned its status at " + op.Addrs.String(),
 					NextStep: "check the members, --addr, the network and the certificates",
 				}}}
 			} else if err != nil {
@@ -98,7 +98,7 @@ func describeJobs(ctx context.Context, c *transport.Conn) string {
 
 // statusView is the output of coordd status.
 type statusView struct {
-	cluster *coorddv1.ClusterStatus // nil if no member responded
+	cluster *coorddv1.ClusterStatus // nil if no member returned it
 	verdict *coorddv1.Verdict
 	jobs    string // does not affect the verdict
 	verbose bool

@@ -58,7 +58,10 @@ Flags override environment variables, which override the --config file.`,
 			signal.Notify(hangups, syscall.SIGHUP) // even under nohup, and without a policy: log rotation sends it
 			config, err := o.config(cmd.Context(), cmd.Flags(), cli.QueueStderr(cmd))
 			defer cli.CloseStore(config.Arbiter)
-			if err != nil || o.check {
+			if err != nil {
+				return err
+			} else if o.check {
+				_, err := fmt.Fprintln(cmd.OutOrStdout(), "The configuration is valid.")
 				return err
 			}
 			if config.Policy != nil {
