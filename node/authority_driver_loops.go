@@ -120,13 +120,6 @@ func (a *authorityDriver) probe() {
 	}
 }
 
-// testWrite probes, and reports whether the latest write has worked since the probe began, or at most margin before.
-func (a *authorityDriver) testWrite(margin time.Duration) bool {
-	began := a.clock.Now()
-	a.probe()
-	return a.writes.Succeeded(a.clock.Now().Sub(began) + margin)
-}
-
 // idleProbeInterval is how often a follower tests that it could write to the arbiter in a takeover.
 const idleProbeInterval = time.Minute
 

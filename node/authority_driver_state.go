@@ -67,14 +67,16 @@ func (a *authorityDriver) checkSuccessor(successor directory.Peer) error {
 	a.view(func(m *authority.Machine, now clock.Instant) {
 		proved, rejected = slices.Contains(m.Successors(now), successor.Name), m.WriteRejected()
 	})
-	name := "the current leader"
+	name, began := "the current leader", a.clock.Now()
 	switch {
 	case proved:
 		return nil
 	case successor.NoArbiter:
 		name = successor.Name
-	case !rejected && a.testWrite(time.Millisecond): // members report failing writes only after several seconds
-		return nil
+	case !rejected: // members report failing writes only after several seconds
+		if a.probe(); a.writes.Succeeded(a.clock.Now().Sub(began) + time.Millisecond) {
+			return nil
+		}
 	}
 	return errs.Errorf(leases.ErrUnavailable, "cannot transfer leadership: %s cannot write to the arbiter, "+
 		"which a new leader must do before it serves; run coordd arbiter check", name)
@@ -207,7 +209,8 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 		s.Arbiter = h.Health()
 	}
 	if err := a.writes.Err(); err != nil && s.Arbiter.Reachable {
-		if s.Arbiter.Reachable, s.Arbiter.Err = false, err; len(s.Arbiter.Stores) == 1 { // it reports only its reads
+		s.Arbiter.Reachable, s.Arbiter.Err = false, err
+		if len(s.Arbiter.Stores) == 1 { // an only store reports just its reads
 			s.Arbiter.Stores[0].Reachable, s.Arbiter.Stores[0].Err = false, err
 		}
 	}

@@ -172,12 +172,13 @@ func (lc *linkChecker) verify(l *link, e directory.Peer) {
 	timely, err := lc.dial(e, respondBy)
 	if timely && err != nil && !l.ignored.Load() {
 		var probe sync.WaitGroup
-		writable := !lc.driver.inUse()
-		if !writable { // a follower rarely writes, so it may not know that it cannot take over
-			probe.Go(func() { writable = lc.driver.testWrite(lc.cfg.ElectionTimeout / 2) })
+		began := time.Now()
+		if lc.driver.inUse() { // a follower rarely writes, so it may not know that it cannot take over
+			probe.Go(lc.driver.probe)
 		}
 		timely, err = lc.dial(e, respondBy)
-		if probe.Wait(); !lc.seemsOneWay(l) || !writable {
+		if probe.Wait(); !lc.seemsOneWay(l) ||
+			lc.driver.inUse() && !lc.driver.writes.Succeeded(time.Since(began)+lc.cfg.ElectionTimeout/2) {
 			return
 		}
 	}

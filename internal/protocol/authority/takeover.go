@@ -33,7 +33,7 @@ func (m *Machine) mayTakeOver(now clock.Instant) bool {
 
 // AwaitsTakeover reports whether this node will take over from the leader unless the root register changes.
 func (m *Machine) AwaitsTakeover(now clock.Instant) bool {
-	return m.r.root.Mode == Raft && m.mayTakeOver(now)
+	return m.leaderStalled(now) && m.mayTakeOver(now)
 }
 
 // leaderUnstable reports whether the last window is closing although an election has come since, or

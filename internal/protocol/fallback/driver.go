@@ -135,7 +135,7 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 	d.began.Store(0)
 	d.r.load.record(act, began, now, len(d.r.renewalSlots)+len(d.r.otherSlots), err)
 	d.r.logReachability(err)
-	if cfg.Congested != nil && d.r.load.delaysRenewals(now) {
+	if cfg.Congested != nil && d.r.delaysRenewals(now) {
 		cfg.Congested()
 	}
 	d.mu.Lock()

@@ -45,6 +45,8 @@ const (
 	// latePeriod is how long renewals are paused after the last sign of congestion. The pause itself removes
 	// those signs, so a shorter one lets the queue return too often.
 	latePeriod = 6 * time.Second
+	// resumePeriod covers the first renewals after a takeover. Later ones have more time.
+	resumePeriod = 8 * time.Second
 	// minStall is how much longer than two round trips a request takes before it counts as dropped.
 	minStall = 250 * time.Millisecond
 )
@@ -131,12 +133,11 @@ func (m *loadMonitor) congested(now clock.Instant) bool {
 	return now.Before(m.lateUntil) && !math.IsInf(m.spare.at(now), 1)
 }
 
-// delaysRenewals reports whether held leases depend on an arbiter that is strained or congested.
-func (m *loadMonitor) delaysRenewals(now clock.Instant) bool {
-	m.mu.Lock()
-	renews := now.Before(m.renewsUntil)
-	m.mu.Unlock()
-	return renews && (m.strained(now) || m.congested(now))
+// delaysRenewals reports whether held leases need all of the arbiter's capacity. Varying latency alone can look like
+// strain or congestion, so those count only while the holders have little time left.
+func (r *Replicator) delaysRenewals(now clock.Instant) bool {
+	resuming := now.Sub(r.flows.created) < resumePeriod
+	return r.load.overloaded(now) || resuming && (r.load.strained(now) || r.load.congested(now))
 }
 
 // slow reports whether the arbiter is strained or congested, or takes long for another reason.
