@@ -1,7 +1,10 @@
 package node
 
 import (
+	"cmp"
 	"context"
+	"slices"
+	"time"
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
@@ -13,8 +16,31 @@ import (
 // fallbackPeers implements fallback.Peers.
 type fallbackPeers struct{ driver *authorityDriver }
 
+// slowLinkMargin is how much longer than twice the best round trip to the arbiter a member's may be. Less is not
+// worth a forwarded request, or the load on the others.
+const slowLinkMargin = 300 * time.Millisecond
+
 func (p fallbackPeers) Addresses() (self string, others []string) {
-	return p.driver.cfg.Advertise, p.driver.peerAddresses()
+	d := p.driver
+	self, others = d.cfg.Advertise, d.peerAddresses()
+	roundTrips := map[string]time.Duration{}
+	if d.arbiterUsable() {
+		roundTrips[self] = d.clientCalls.FastestRoundTrip()
+	}
+	for _, e := range d.dir.Reachable() {
+		if !e.NoArbiter && slices.Contains(others, e.Address) {
+			roundTrips[e.Address] = e.ArbiterRoundTrip
+		}
+	}
+	best := time.Hour
+	for _, t := range roundTrips {
+		best = min(best, cmp.Or(t, best)) // an earlier release reports none
+	}
+	slow := func(address string) bool { return roundTrips[address] > 2*best+slowLinkMargin }
+	if slow(self) {
+		self = ""
+	}
+	return self, slices.DeleteFunc(others, slow)
 }
 
 func (p fallbackPeers) Extend(ctx context.Context, address string, ops []table.Op) ([]bool, error) {

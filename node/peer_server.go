@@ -111,10 +111,16 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 		}
 	}
 	resp := &peerv1.HelloResponse{
-		Self: p.prober.nodeInfo(), Cluster: idBytes(self.Cluster), Bootstrap: p.local.mayBootstrap(self),
-		Unsynced: !p.syncer.Synced(), Security: p.security(), Clients: uint32(p.gate.Clients.Here()),
-		ClientCapacity: uint32(p.cfg.clientCapacity(p.cpus.Available())), ShortOfCpu: p.cpus.Short(),
-		TicketKey: p.gate.TicketKeys().Own(),
+		Self:               p.prober.nodeInfo(),
+		Cluster:            idBytes(self.Cluster),
+		Bootstrap:          p.local.mayBootstrap(self),
+		Unsynced:           !p.syncer.Synced(),
+		Security:           p.security(),
+		Clients:            uint32(p.gate.Clients.Here()),
+		ClientCapacity:     uint32(p.cfg.clientCapacity(p.cpus.Available())),
+		ShortOfCpu:         p.cpus.Short(),
+		TicketKey:          p.gate.TicketKeys().Own(),
+		ArbiterRoundTripUs: uint32(p.clientCalls.FastestRoundTrip().Microseconds()),
 	}
 	if cluster.IsZero() && !self.Cluster.IsZero() { // the caller is about to join
 		resp.ProofKey = self.ProofKey[:]

@@ -199,6 +199,7 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 		e.DomainQuotas = resp.GetDomainQuotas()
 		e.Security, e.Clients = resp.GetSecurity(), int(resp.GetClients())
 		e.ClientCapacity, e.ShortOfCPU = int(resp.GetClientCapacity()), resp.GetShortOfCpu()
+		e.ArbiterRoundTrip = time.Duration(resp.GetArbiterRoundTripUs()) * time.Microsecond
 		if resp.GetAcceptingEpoch() != 0 && resp.GetLeaderId() == e.ID {
 			e.GrantingAt = e.LastContact
 		}

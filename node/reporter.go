@@ -240,11 +240,12 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 		m.Address, m.Site, m.Reachable, m.Unsynced = rp.cfg.Advertise, rp.cfg.Site, true, !rp.syncer.Synced()
 		m.FailedStores, m.StoreErrors = failedStores(rp.cfg.Arbiter)
 		m.Release, m.MaxFeatureLevel = rp.build.Release, rp.build.MaxLevel
-		m.security, m.ShortOfCPU = rp.security(), rp.cpus.Short()
+		m.security, m.ShortOfCPU, m.ArbiterRoundTrip = rp.security(), rp.cpus.Short(), rp.clientCalls.FastestRoundTrip()
 	} else {
 		e, alive := rp.dir.Alive(m.ServerID)
 		m.Address, m.Site, m.Reachable, m.RoundTrip, m.Unsynced = e.Address, e.Site, alive, e.RoundTrip, e.Unsynced
-		m.NoArbiter, m.ShortOfCPU = e.NoArbiter && rp.driver.inUse(), e.ShortOfCPU
+		m.NoArbiter, m.ShortOfCPU, m.ArbiterRoundTrip = e.NoArbiter &&
+			rp.driver.inUse(), e.ShortOfCPU, e.ArbiterRoundTrip
 		m.FailedStores, m.StoreErrors = slices.Clone(e.FailedStores), slices.Clone(e.StoreErrors)
 		m.Release, m.MaxFeatureLevel, m.security = e.Release, e.MaxLevel, e.Security
 		if cause, failed := rp.prober.tlsErrors.Load(e.Address); failed && !alive {

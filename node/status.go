@@ -56,6 +56,7 @@ type Member struct {
 	Excluded                      bool          // listed in the root register, but not in the Raft group
 	CatchingUp                    bool          // it will become a voter
 	NoArbiter                     bool          // the cluster has an arbiter, and the member reports it unreachable
+	ArbiterRoundTrip              time.Duration // its fastest recent read of the arbiter; 0 if unknown
 	ShortOfCPU                    bool          // the member reports that other programs starve it
 	FailedStores                  []string      // the stores of the arbiter that the member reports it cannot use
 	StoreErrors                   []string      // the error of each of FailedStores
@@ -116,6 +117,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			Excluded: m.Excluded, CatchingUp: m.CatchingUp, NoArbiter: m.NoArbiter, Duplicates: m.Duplicates,
 			FailedStores: m.FailedStores, StoreErrors: m.StoreErrors, TlsError: m.TLSError,
 			Release: m.Release, MaxFeatureLevel: m.MaxFeatureLevel, ShortOfCpu: m.ShortOfCPU,
+			ArbiterRoundTripUs:       uint32(m.ArbiterRoundTrip.Microseconds()),
 			CertificateExpiresUnixMs: m.security.GetCertificateExpiresUnixMs(),
 			PolicyUnhealthy:          m.security.GetPolicyUnhealthy(), Revocations: m.security.GetRevocations(),
 		})

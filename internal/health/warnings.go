@@ -41,6 +41,11 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 		const cause = "the round trip to the arbiter is %dms, over the limit of %dms, so a failover may end leases"
 		add(fmt.Sprintf(cause, a.RoundTripUs/1000, maxRoundTripMs),
 			"run coordd arbiter check, and reduce the arbiter's load or distance")
+	} else if names := v.names(func(m member) bool {
+		return m.Reachable && !m.NoArbiter && m.ArbiterRoundTripUs/1000 > maxRoundTripMs
+	}); names != "" {
+		const cause = "the round trip to the arbiter from %s is over the limit of %dms, so a failover may end leases"
+		add(fmt.Sprintf(cause, names, maxRoundTripMs), checkArbiter)
 	}
 	if names := v.names(func(m member) bool { return m.Reachable && m.ShortOfCpu }); names != "" {
 		add("other programs take the CPU of "+names+", so a failover may end leases",

@@ -15,6 +15,7 @@ import (
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
@@ -184,6 +185,32 @@ func TestStartLeavesMembersWithASlowLink(t *testing.T) {
 			c.HealArbiter()
 		})
 	}
+}
+
+func TestMemberWithASlowLinkLeavesRenewalsToTheOthers(t *testing.T) {
+	skipUnderRace(t)
+	explore(t, scenario{config: ThreeClouds(), cost: 10, run: func(c *Cluster) {
+		lost, other := c.LeaderSite()
+		slow := c.NodesAt(other)[0]
+		l := &loadTest{Cluster: c}
+		l.hold(100, 10, leases.DefaultTTL, slow)
+		var writes atomic.Int64
+		c.ArbiterLink(slow).SetPlan(func(call faulty.Call) faulty.Fault {
+			if call.Swap && strings.Contains(call.Key, "/shard") {
+				writes.Add(1)
+			}
+			return faulty.Fault{Before: faulty.Delay(c.True, 1200*time.Millisecond)}
+		})
+		time.Sleep(15 * time.Second)
+		if p := c.verdict().Problems; len(p) != 1 || !strings.Contains(p[0].Cause, "arbiter from "+c.Host(slow)+" is") {
+			c.Violationf("got %v, want a warning that names the member", p)
+		}
+		c.loseProvider(lost)
+		l.checkJobsRun(leases.DefaultTTL)
+		if n := writes.Load(); n > leases.DefaultShards { // it may take part in the survey
+			c.Violationf("the slow member wrote shards %d times", n)
+		}
+	}})
 }
 
 func TestListLeavesFrozenMember(t *testing.T) {

@@ -5,6 +5,7 @@ import (
 	"math"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
@@ -54,6 +55,8 @@ const (
 // loadMonitor infers the arbiter's state from this node's shard requests. It is safe for concurrent
 // use.
 type loadMonitor struct {
+	slowLink atomic.Bool // another member reports a much shorter round trip
+
 	mu      sync.Mutex // guards the fields below; innermost lock
 	latency usualLatency
 
@@ -142,7 +145,7 @@ func (r *Replicator) delaysRenewals(now clock.Instant) bool {
 
 // slow reports whether the arbiter is strained or congested, or takes long for another reason.
 func (m *loadMonitor) slow(now clock.Instant) bool {
-	return m.strained(now) || m.congested(now) || m.roundTrip() > queueDelay
+	return m.strained(now) || m.congested(now) || m.roundTrip() > queueDelay || m.slowLink.Load()
 }
 
 // recordForward notes that another member has renewed a lease for this node.

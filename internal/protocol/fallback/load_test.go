@@ -584,6 +584,21 @@ func TestNodeIsOutpacedOnlyByAMuchFasterMember(t *testing.T) {
 	}
 }
 
+func TestOutpacedNodeGivesUpItsShards(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		r, _ := serveLeases(t, config(newTestStore(time.Second), 1), 8)
+		now := r.cfg.Clock.Now()
+		r.load.recordForward(now.Add(-arbiterLatency), now)
+		if _, err := r.ExtendForPeer(t.Context(), nil); !errors.Is(err, leases.ErrUnavailable) {
+			t.Errorf("got %v, want a failed ping", err)
+		}
+		time.Sleep(2 * loadWindow)
+		if _, err := r.ExtendForPeer(t.Context(), nil); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 func TestReclaimIsForwardedOnlyWithItsQuota(t *testing.T) {
 	ofName, other := &leases.Quota{ID: "name", Percent: 90}, &leases.Quota{ID: "other", Percent: 1}
 	for quota, want := range map[*leases.Quota]bool{ofName: true, other: false} {

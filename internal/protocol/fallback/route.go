@@ -18,7 +18,8 @@ import (
 
 // Peers connects a Replicator to those of the other members. It must be safe for concurrent use.
 type Peers interface {
-	// Addresses returns the addresses of this member and of the others.
+	// Addresses returns the addresses of this member and of the others. It leaves out those whose link to the arbiter
+	// is much slower than another's, so self may be empty.
 	Addresses() (self string, others []string)
 	// Extend calls ExtendForPeer on the member at address. ops is empty, or as for Replicator.Extend.
 	Extend(ctx context.Context, address string, ops []table.Op) ([]bool, error)
@@ -190,9 +191,9 @@ func (r *Replicator) mayForward(op table.Op) bool {
 }
 
 // ExtendForPeer performs renewals and reclaims without forwarding them, and reports which succeeded. It
-// fails immediately if this node cannot write to the arbiter, so a call without ops is a ping.
+// fails immediately if this node cannot write to the arbiter or is outpaced, so a call without ops is a ping.
 func (r *Replicator) ExtendForPeer(ctx context.Context, ops []table.Op) ([]bool, error) {
-	if r.load.failing(r.cfg.Clock.Now()) {
+	if now := r.cfg.Clock.Now(); r.load.failing(now) || r.load.outpaced(now) {
 		return nil, errUnreachable
 	}
 	extended := make([]bool, len(ops))
@@ -238,13 +239,17 @@ var errUnreachable = &leases.UnavailableError{Reason: "this node cannot reach th
 
 // route returns the member that should perform op, or nil for this one.
 func (r *Replicator) route(op table.Op) (p *peer) {
-	if r.starved(op.Name) || r.ttlOf(op) < minForwardTTL || !r.mayForward(op) {
+	d := r.driverFor(op.Name)
+	switch {
+	case !r.mayForward(op):
+		return nil
+	case r.load.slowLink.Load():
+		return d.preferred.Load()
+	case r.starved(op.Name) || r.ttlOf(op) < minForwardTTL:
 		return nil // extendHedged asks all members for a starved shard
-	}
-	if op.Kind == table.KindReclaim && !r.load.slow(r.cfg.Clock.Now()) {
+	case op.Kind == table.KindReclaim && !r.load.slow(r.cfg.Clock.Now()):
 		return nil // a conflict takes less time than another member might
 	}
-	d := r.driverFor(op.Name)
 	d.inspect(func() {
 		if d.shard.shared() {
 			p = d.preferred.Load()
@@ -261,6 +266,7 @@ func (s *Shard) shared() bool {
 // peerSet tracks which members answer pings.
 type peerSet struct {
 	mu      sync.Mutex // guards the fields below
+	self    string     // as in Peers.Addresses
 	live    []*peer
 	pinging map[string]bool // by address
 }
@@ -269,12 +275,16 @@ type peerSet struct {
 // silent one, because the reclaims after a takeover are the most likely ops to conflict.
 func (r *Replicator) trackPeers() {
 	for first := true; first || clock.Wait(r.ctx, r.cfg.Clock, r.cfg.Clock.Now().Add(pingInterval)) == nil; first = false {
-		_, others := r.cfg.Peers.Addresses()
-		needed := first || slices.ContainsFunc(r.drivers, func(d *shardDriver) (shared bool) {
+		self, others := r.cfg.Peers.Addresses()
+		needed := first || self == "" || slices.ContainsFunc(r.drivers, func(d *shardDriver) (shared bool) {
 			d.inspect(func() { shared = d.shard.shared() })
 			return shared
 		})
 		r.peers.mu.Lock()
+		if r.load.slowLink.Store(self == ""); self != r.peers.self {
+			r.peers.self = self
+			r.assign(r.peers.live)
+		}
 		r.dropPeers(func(p *peer) bool { return !needed || !slices.Contains(others, p.address) })
 		if !needed {
 			r.flows.peers.Store(int32(len(others))) // those that were not asked count too
@@ -320,10 +330,9 @@ func (r *Replicator) dropPeers(match func(*peer) bool) {
 
 // assign divides the shards among this member and live. The caller must hold peers.mu.
 func (r *Replicator) assign(live []*peer) {
-	self, _ := r.cfg.Peers.Addresses()
 	r.peers.live = live
 	for _, d := range r.drivers {
-		d.preferred.Store(preferred(d.index, self, live))
+		d.preferred.Store(preferred(d.index, r.peers.self, live))
 	}
 }
 
@@ -334,7 +343,10 @@ func preferred(shard uint32, self string, peers []*peer) (best *peer) {
 		sum := sha256.Sum256(binary.BigEndian.AppendUint32([]byte(address), shard))
 		return binary.BigEndian.Uint64(sum[:])
 	}
-	highest := weight(self)
+	var highest uint64
+	if self != "" {
+		highest = weight(self)
+	}
 	for _, p := range peers {
 		if w := weight(p.address); w > highest {
 			best, highest = p, w

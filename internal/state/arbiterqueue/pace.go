@@ -39,6 +39,7 @@ type pacer struct {
 	// A rejected write limits only writes, so that a read-only arbiter still shows its run records.
 	failed, rejected failure
 	roundTrips       [5]time.Duration // of the latest observed reads, oldest first
+	observed         baseline
 }
 
 // failure is the latest failed call of one kind.
@@ -128,6 +129,7 @@ func (p *pacer) recordRoundTrip(took time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.roundTrips[copy(p.roundTrips[:], p.roundTrips[1:])] = took
+	p.observed.add(took)
 }
 
 // record takes the result of a call with the given context.

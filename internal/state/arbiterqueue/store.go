@@ -141,6 +141,14 @@ func (l *Limiter) RoundTrip() time.Duration {
 	return sorted[len(sorted)/2]
 }
 
+// FastestRoundTrip returns the duration of the fastest recent read through Observe, or 0. Unlike RoundTrip, it does
+// not rise with a brief queue.
+func (l *Limiter) FastestRoundTrip() time.Duration {
+	l.pacer.mu.Lock()
+	defer l.pacer.mu.Unlock()
+	return l.pacer.observed.get()
+}
+
 type observed struct {
 	pacer *pacer
 	next  arbiter.Store

@@ -60,6 +60,7 @@ type Peer struct {
 	HasLeaderAt                    clock.Instant    // when it last said so, or 0
 	Unsynced                       bool             // as reported by the peer
 	NoArbiter                      bool             // as reported by the peer
+	ArbiterRoundTrip               time.Duration    // as reported by the peer; 0 if unknown
 	ShortOfCPU                     bool             // as reported by the peer
 	Clients, ClientCapacity        int              // as reported by the peer
 	Duplicates                     []*peerv1.Node   // as reported by the peer; read-only

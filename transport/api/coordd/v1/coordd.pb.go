@@ -5589,6 +5589,7 @@ type Member struct {
 	PolicyUnhealthy          bool                   `protobuf:"varint,21,opt,name=policy_unhealthy,json=policyUnhealthy,proto3" json:"policy_unhealthy,omitempty"`                                // its policy file is invalid, or it cannot reach an issuer
 	Revocations              string                 `protobuf:"bytes,22,opt,name=revocations,proto3" json:"revocations,omitempty"`                                                                // identifies the revoked list of its policy; empty if it reports none
 	ShortOfCpu               bool                   `protobuf:"varint,23,opt,name=short_of_cpu,json=shortOfCpu,proto3" json:"short_of_cpu,omitempty"`                                             // the member reports that other programs have starved it for several seconds
+	ArbiterRoundTripUs       uint32                 `protobuf:"varint,24,opt,name=arbiter_round_trip_us,json=arbiterRoundTripUs,proto3" json:"arbiter_round_trip_us,omitempty"`                   // its fastest read of the arbiter in the last 5 to 10 s; 0 if unknown
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -5782,6 +5783,13 @@ func (x *Member) GetShortOfCpu() bool {
 		return x.ShortOfCpu
 	}
 	return false
+}
+
+func (x *Member) GetArbiterRoundTripUs() uint32 {
+	if x != nil {
+		return x.ArbiterRoundTripUs
+	}
+	return 0
 }
 
 type LeaseStatus struct {
@@ -6331,7 +6339,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1c\n" +
 	"\n" +
-	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\xdc\x05\n" +
+	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\x8f\x06\n" +
 	"\x06Member\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -6361,7 +6369,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x10policy_unhealthy\x18\x15 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
 	"\vrevocations\x18\x16 \x01(\tR\vrevocations\x12 \n" +
 	"\fshort_of_cpu\x18\x17 \x01(\bR\n" +
-	"shortOfCpu\"\xdd\x02\n" +
+	"shortOfCpu\x121\n" +
+	"\x15arbiter_round_trip_us\x18\x18 \x01(\rR\x12arbiterRoundTripUs\"\xdd\x02\n" +
 	"\vLeaseStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04held\x18\x02 \x01(\bR\x04held\x12\x14\n" +

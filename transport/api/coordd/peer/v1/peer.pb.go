@@ -1505,33 +1505,34 @@ func (x *HelloRequest) GetBootstrap() bool {
 }
 
 type HelloResponse struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Self           *Node                  `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
-	Cluster        []byte                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"` // 16 bytes; empty if the node has no cluster yet
-	Bootstrap      bool                   `protobuf:"varint,3,opt,name=bootstrap,proto3" json:"bootstrap,omitempty"`
-	LeaderId       string                 `protobuf:"bytes,6,opt,name=leader_id,json=leaderId,proto3" json:"leader_id,omitempty"` // server ID; empty if unknown
-	LeaderAddress  string                 `protobuf:"bytes,7,opt,name=leader_address,json=leaderAddress,proto3" json:"leader_address,omitempty"`
-	Applied        uint64                 `protobuf:"varint,8,opt,name=applied,proto3" json:"applied,omitempty"`                                      // the last Raft index applied to the lease table
-	Peers          []*Node                `protobuf:"bytes,9,rep,name=peers,proto3" json:"peers,omitempty"`                                           // all known members
-	Term           uint64                 `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`                                           // the current term
-	NotMember      bool                   `protobuf:"varint,11,opt,name=not_member,json=notMember,proto3" json:"not_member,omitempty"`                // from a leader: the caller is not in the committed configuration
-	ReachesArbiter bool                   `protobuf:"varint,12,opt,name=reaches_arbiter,json=reachesArbiter,proto3" json:"reaches_arbiter,omitempty"` // the node read the root register recently
-	Group          []byte                 `protobuf:"bytes,13,opt,name=group,proto3" json:"group,omitempty"`                                          // Raft group ID, 16 bytes; empty: none
-	Unsynced       bool                   `protobuf:"varint,14,opt,name=unsynced,proto3" json:"unsynced,omitempty"`                                   // the node has not caught up on job state since it started
-	ProofKey       []byte                 `protobuf:"bytes,15,opt,name=proof_key,json=proofKey,proto3" json:"proof_key,omitempty"`                    // the cluster's secret, 32 bytes; only for a caller without a cluster
-	AcceptingEpoch uint32                 `protobuf:"varint,16,opt,name=accepting_epoch,json=acceptingEpoch,proto3" json:"accepting_epoch,omitempty"` // 0 unless the node grants leases or redirects to a leader
-	Duplicates     []*Node                `protobuf:"bytes,17,rep,name=duplicates,proto3" json:"duplicates,omitempty"`                                // name and address of each process that shares its name
-	Domains        []*Domain              `protobuf:"bytes,18,rep,name=domains,proto3" json:"domains,omitempty"`
-	FailedStores   []string               `protobuf:"bytes,19,rep,name=failed_stores,json=failedStores,proto3" json:"failed_stores,omitempty"` // the stores of the arbiter that the node cannot use
-	StoreErrors    []string               `protobuf:"bytes,20,rep,name=store_errors,json=storeErrors,proto3" json:"store_errors,omitempty"`    // the error of each of failed_stores
-	Security       *Security              `protobuf:"bytes,21,opt,name=security,proto3" json:"security,omitempty"`
-	Clients        uint32                 `protobuf:"varint,22,opt,name=clients,proto3" json:"clients,omitempty"`                                     // the node's connections that count against --max-clients
-	ClientCapacity uint32                 `protobuf:"varint,23,opt,name=client_capacity,json=clientCapacity,proto3" json:"client_capacity,omitempty"` // the clients for which the node gets enough CPU; 0 if unknown
-	ShortOfCpu     bool                   `protobuf:"varint,24,opt,name=short_of_cpu,json=shortOfCpu,proto3" json:"short_of_cpu,omitempty"`           // other programs starve the node
-	DomainQuotas   []*v11.QuotaUse        `protobuf:"bytes,26,rep,name=domain_quotas,json=domainQuotas,proto3" json:"domain_quotas,omitempty"`        // the fullest ones in the node's domains, up to 16; only for status
-	TicketKey      []byte                 `protobuf:"bytes,27,opt,name=ticket_key,json=ticketKey,proto3" json:"ticket_key,omitempty"`                 // the node's secret for reconnect tickets; empty if its policy revokes nobody
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Self               *Node                  `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
+	Cluster            []byte                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"` // 16 bytes; empty if the node has no cluster yet
+	Bootstrap          bool                   `protobuf:"varint,3,opt,name=bootstrap,proto3" json:"bootstrap,omitempty"`
+	LeaderId           string                 `protobuf:"bytes,6,opt,name=leader_id,json=leaderId,proto3" json:"leader_id,omitempty"` // server ID; empty if unknown
+	LeaderAddress      string                 `protobuf:"bytes,7,opt,name=leader_address,json=leaderAddress,proto3" json:"leader_address,omitempty"`
+	Applied            uint64                 `protobuf:"varint,8,opt,name=applied,proto3" json:"applied,omitempty"`                                      // the last Raft index applied to the lease table
+	Peers              []*Node                `protobuf:"bytes,9,rep,name=peers,proto3" json:"peers,omitempty"`                                           // all known members
+	Term               uint64                 `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`                                           // the current term
+	NotMember          bool                   `protobuf:"varint,11,opt,name=not_member,json=notMember,proto3" json:"not_member,omitempty"`                // from a leader: the caller is not in the committed configuration
+	ReachesArbiter     bool                   `protobuf:"varint,12,opt,name=reaches_arbiter,json=reachesArbiter,proto3" json:"reaches_arbiter,omitempty"` // the node read the root register recently
+	Group              []byte                 `protobuf:"bytes,13,opt,name=group,proto3" json:"group,omitempty"`                                          // Raft group ID, 16 bytes; empty: none
+	Unsynced           bool                   `protobuf:"varint,14,opt,name=unsynced,proto3" json:"unsynced,omitempty"`                                   // the node has not caught up on job state since it started
+	ProofKey           []byte                 `protobuf:"bytes,15,opt,name=proof_key,json=proofKey,proto3" json:"proof_key,omitempty"`                    // the cluster's secret, 32 bytes; only for a caller without a cluster
+	AcceptingEpoch     uint32                 `protobuf:"varint,16,opt,name=accepting_epoch,json=acceptingEpoch,proto3" json:"accepting_epoch,omitempty"` // 0 unless the node grants leases or redirects to a leader
+	Duplicates         []*Node                `protobuf:"bytes,17,rep,name=duplicates,proto3" json:"duplicates,omitempty"`                                // name and address of each process that shares its name
+	Domains            []*Domain              `protobuf:"bytes,18,rep,name=domains,proto3" json:"domains,omitempty"`
+	FailedStores       []string               `protobuf:"bytes,19,rep,name=failed_stores,json=failedStores,proto3" json:"failed_stores,omitempty"` // the stores of the arbiter that the node cannot use
+	StoreErrors        []string               `protobuf:"bytes,20,rep,name=store_errors,json=storeErrors,proto3" json:"store_errors,omitempty"`    // the error of each of failed_stores
+	Security           *Security              `protobuf:"bytes,21,opt,name=security,proto3" json:"security,omitempty"`
+	Clients            uint32                 `protobuf:"varint,22,opt,name=clients,proto3" json:"clients,omitempty"`                                                     // the node's connections that count against --max-clients
+	ClientCapacity     uint32                 `protobuf:"varint,23,opt,name=client_capacity,json=clientCapacity,proto3" json:"client_capacity,omitempty"`                 // the clients for which the node gets enough CPU; 0 if unknown
+	ShortOfCpu         bool                   `protobuf:"varint,24,opt,name=short_of_cpu,json=shortOfCpu,proto3" json:"short_of_cpu,omitempty"`                           // other programs starve the node
+	DomainQuotas       []*v11.QuotaUse        `protobuf:"bytes,26,rep,name=domain_quotas,json=domainQuotas,proto3" json:"domain_quotas,omitempty"`                        // the fullest ones in the node's domains, up to 16; only for status
+	TicketKey          []byte                 `protobuf:"bytes,27,opt,name=ticket_key,json=ticketKey,proto3" json:"ticket_key,omitempty"`                                 // the node's secret for reconnect tickets; empty if its policy revokes nobody
+	ArbiterRoundTripUs uint32                 `protobuf:"varint,28,opt,name=arbiter_round_trip_us,json=arbiterRoundTripUs,proto3" json:"arbiter_round_trip_us,omitempty"` // as in coordd.v1.Member
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *HelloResponse) Reset() {
@@ -1730,6 +1731,13 @@ func (x *HelloResponse) GetTicketKey() []byte {
 		return x.TicketKey
 	}
 	return nil
+}
+
+func (x *HelloResponse) GetArbiterRoundTripUs() uint32 {
+	if x != nil {
+		return x.ArbiterRoundTripUs
+	}
+	return 0
 }
 
 // Security has the fields of coordd.v1.Member with the same names.
@@ -2214,7 +2222,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xff\x06\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xb2\a\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -2245,7 +2253,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"shortOfCpu\x128\n" +
 	"\rdomain_quotas\x18\x1a \x03(\v2\x13.coordd.v1.QuotaUseR\fdomainQuotas\x12\x1d\n" +
 	"\n" +
-	"ticket_key\x18\x1b \x01(\fR\tticketKeyJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x96\x01\n" +
+	"ticket_key\x18\x1b \x01(\fR\tticketKey\x121\n" +
+	"\x15arbiter_round_trip_us\x18\x1c \x01(\rR\x12arbiterRoundTripUsJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x96\x01\n" +
 	"\bSecurity\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18\x01 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
 	"\x10policy_unhealthy\x18\x02 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
