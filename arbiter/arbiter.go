@@ -98,7 +98,7 @@ var (
 	// ErrNoStore means that the store's table or container does not exist. The error also matches
 	// ErrUnreachable or ErrUnknown.
 	ErrNoStore = errs.Errorf(nil, "the table or container does not exist; run coordd arbiter init for a new arbiter, "+
-		"add if one of several stores was lost, or recover if the only store was")
+		"add for a new or lost store among several, or recover if the only store was lost")
 	// ErrNotRegister means that another program wrote the data under a key. The error also matches
 	// ErrUnreachable or ErrUnknown.
 	ErrNotRegister = errors.New("not a register")

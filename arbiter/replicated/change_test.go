@@ -445,3 +445,12 @@ func TestStoreThatMissedABootstrapStartsNoSecondCluster(t *testing.T) {
 		l.must(arbiter.MarkUsed(l.Context(), l.client(a, b, c), "old")) // as after a recovery
 	})
 }
+
+// A member may see a new store's marker before it sees the new set in a majority.
+func TestStoreOfALaterSetIsNotCalledRemoved(t *testing.T) {
+	old := marker{Generation: 1, Members: []member{{ID: "a"}}, version: 1}
+	added := marker{Generation: 2, Members: []member{{ID: "a"}, {ID: "b"}}, Self: "b", version: 1}
+	if err := noVoteError(added, old); err != errUnfinished {
+		t.Errorf("got %q, want %q", err, errUnfinished)
+	}
+}

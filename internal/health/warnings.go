@@ -45,7 +45,7 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 		return m.Reachable && !m.NoArbiter && m.ArbiterRoundTripUs/1000 > maxRoundTripMs
 	}); names != "" {
 		const cause = "the round trip to the arbiter from %s is over the limit of %dms, so a failover may end leases"
-		add(fmt.Sprintf(cause, names, maxRoundTripMs), checkArbiter)
+		add(fmt.Sprintf(cause, names, maxRoundTripMs), "check the network between each such member and the stores")
 	}
 	if names := v.names(func(m member) bool { return m.Reachable && m.ShortOfCpu }); names != "" {
 		add("other programs take the CPU of "+names+", so a failover may end leases",

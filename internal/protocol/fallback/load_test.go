@@ -226,6 +226,36 @@ func TestLostMemberDoesNotDelayForwarding(t *testing.T) {
 	})
 }
 
+// fasterPeer has a much faster link to the arbiter than this node.
+type fasterPeer struct{ *onePeer }
+
+func (fasterPeer) Addresses() (string, []string) { return "", []string{"n2"} }
+
+// A short lease could not wait for a silent member and then for a slow write.
+func TestSlowLinkForwardsOnlyLongLeases(t *testing.T) {
+	for ttl, forwarded := range map[time.Duration]bool{minSlowLinkTTL - time.Second: false, minSlowLinkTTL: true} {
+		bubble.Test(t, func(t *testing.T) {
+			local, remote := newTestStore(arbiterLatency), newTestStore(arbiterLatency)
+			remote.Memory = local.Memory
+			p := &onePeer{}
+			p.Replicator, _ = serveLeases(t, config(remote, 1), 0)
+			cfg := config(local, 1)
+			cfg.Peers = fasterPeer{p}
+			r, _ := serveLeases(t, cfg, 0)
+			op := acquireOf("job", alice)
+			op.TTL = ttl
+			res, err := do(r, op)
+			if err != nil {
+				t.Fatal(err)
+			}
+			timeRenewal(t, r, table.Renewed, res.Lease.Ref())
+			if _, swaps := remote.counts(); swaps > 0 != forwarded {
+				t.Errorf("TTL %v: the other member wrote %d times", ttl, swaps)
+			}
+		})
+	}
+}
+
 func TestRenewalsSurviveLossOfPreferredMember(t *testing.T) {
 	for _, tc := range []struct {
 		name  string
@@ -586,7 +616,7 @@ func TestNodeIsOutpacedOnlyByAMuchFasterMember(t *testing.T) {
 
 func TestOutpacedNodeGivesUpItsShards(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		r, _ := serveLeases(t, config(newTestStore(time.Second), 1), 8)
+		r, _ := serveLeases(t, config(newTestStore(25*arbiterLatency), 1), 8)
 		now := r.cfg.Clock.Now()
 		r.load.recordForward(now.Add(-arbiterLatency), now)
 		if _, err := r.ExtendForPeer(t.Context(), nil); !errors.Is(err, leases.ErrUnavailable) {

@@ -29,7 +29,6 @@ type Replicator struct {
 	superseded chan uint32
 	load       *loadMonitor
 	flows      *flowLimiter
-	peers      peerSet
 
 	renewalSlots, otherSlots chan struct{} // semaphores for store requests
 
@@ -50,7 +49,6 @@ func New(cfg Config) *Replicator {
 		r.drivers = append(r.drivers, newShardDriver(r, k))
 	}
 	if cfg.Peers != nil {
-		r.peers.pinging = map[string]bool{}
 		r.running.Go(r.trackPeers)
 	}
 	return r

@@ -3,11 +3,8 @@ package fallback
 import (
 	"cmp"
 	"context"
-	"crypto/sha256"
-	"encoding/binary"
 	"fmt"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -26,9 +23,6 @@ type Peers interface {
 }
 
 const (
-	// A member loses its shards as soon as it misses a ping.
-	pingInterval = 250 * time.Millisecond
-	pingTimeout  = 500 * time.Millisecond
 	// maxForwardTimeout applies while the arbiter is under strain, which a second writer would make worse.
 	// maxPausedTimeout replaces it if the preferred member may pause, and also applies after congestion.
 	maxForwardTimeout, maxPausedTimeout = 5 * time.Second, minRoutineTimeout + 500*time.Millisecond
@@ -37,6 +31,8 @@ const (
 	forwardRoundTrips = 8
 	// minForwardTTL excludes leases that cannot afford to wait for a silent member.
 	minForwardTTL = 5 * time.Second
+	// minSlowLinkTTL replaces it on a slow link, which needs much of a TTL for its own try after such a wait.
+	minSlowLinkTTL = 10 * time.Second
 	// starvedAfter is the number of consecutive conflicts after which a node asks the others to renew.
 	starvedAfter = 3
 )
@@ -61,13 +57,6 @@ func (r *Replicator) ttlOf(op table.Op) time.Duration {
 		return l.TTL
 	}
 	return op.TTL
-}
-
-// peer is a member that has answered every ping since ctx was created.
-type peer struct {
-	address string
-	ctx     context.Context
-	cancel  context.CancelFunc
 }
 
 // Extend performs ops without blocking. They must be valid, and either renewals or reclaims of one session.
@@ -116,7 +105,11 @@ func (r *Replicator) forward(p *peer, ops []table.Op, batch []int, pause bool) [
 	}
 	ctx, cancel := context.WithTimeout(p.ctx, timeout)
 	defer cancel()
-	defer time.AfterFunc(max(forwardTimeout(ttl), forwardRoundTrips*r.load.roundTrip()), func() {
+	roundTrip := r.load.roundTrip()
+	if r.load.slowLink.Load() {
+		roundTrip /= 2 // the other member's is shorter still
+	}
+	defer time.AfterFunc(max(forwardTimeout(ttl), forwardRoundTrips*roundTrip), func() {
 		if now := r.cfg.Clock.Now(); !r.load.strained(now) && !(pause && r.load.congested(now)) {
 			cancel()
 		}
@@ -244,6 +237,9 @@ func (r *Replicator) route(op table.Op) (p *peer) {
 	case !r.mayForward(op):
 		return nil
 	case r.load.slowLink.Load():
+		if ttl := r.ttlOf(op); ttl != 0 && ttl < minSlowLinkTTL { // it is unknown before the shard's first read
+			return nil
+		}
 		return d.preferred.Load()
 	case r.starved(op.Name) || r.ttlOf(op) < minForwardTTL:
 		return nil // extendHedged asks all members for a starved shard
@@ -261,96 +257,4 @@ func (r *Replicator) route(op table.Op) (p *peer) {
 // shared reports whether renewals or reclaims in the shard can conflict with each other.
 func (s *Shard) shared() bool {
 	return len(s.view.Leases) > 1 || s.cfg.Epoch != 0 && !s.cfg.GraceDone
-}
-
-// peerSet tracks which members answer pings.
-type peerSet struct {
-	mu      sync.Mutex // guards the fields below
-	self    string     // as in Peers.Addresses
-	live    []*peer
-	pinging map[string]bool // by address
-}
-
-// trackPeers pings the other members until the Replicator is closed. It starts at once, and no member waits for a
-// silent one, because the reclaims after a takeover are the most likely ops to conflict.
-func (r *Replicator) trackPeers() {
-	for first := true; first || clock.Wait(r.ctx, r.cfg.Clock, r.cfg.Clock.Now().Add(pingInterval)) == nil; first = false {
-		self, others := r.cfg.Peers.Addresses()
-		needed := first || self == "" || slices.ContainsFunc(r.drivers, func(d *shardDriver) (shared bool) {
-			d.inspect(func() { shared = d.shard.shared() })
-			return shared
-		})
-		r.peers.mu.Lock()
-		if r.load.slowLink.Store(self == ""); self != r.peers.self {
-			r.peers.self = self
-			r.assign(r.peers.live)
-		}
-		r.dropPeers(func(p *peer) bool { return !needed || !slices.Contains(others, p.address) })
-		if !needed {
-			r.flows.peers.Store(int32(len(others))) // those that were not asked count too
-		}
-		for _, address := range others {
-			if needed && !r.peers.pinging[address] {
-				r.peers.pinging[address] = r.spawn(func() { r.ping(address) })
-			}
-		}
-		r.peers.mu.Unlock()
-	}
-}
-
-// ping gives a member its shards if it responds, and otherwise takes them away.
-func (r *Replicator) ping(address string) {
-	ctx, cancel := context.WithTimeout(r.ctx, pingTimeout)
-	defer cancel()
-	_, err := r.cfg.Peers.Extend(ctx, address, nil)
-	r.peers.mu.Lock()
-	defer r.peers.mu.Unlock()
-	delete(r.peers.pinging, address)
-	if same := func(p *peer) bool { return p.address == address }; err != nil {
-		r.dropPeers(same)
-	} else if !slices.ContainsFunc(r.peers.live, same) {
-		p := &peer{address: address}
-		p.ctx, p.cancel = context.WithCancel(r.ctx)
-		r.assign(append(r.peers.live, p))
-	}
-	r.flows.peers.Store(int32(len(r.peers.live)))
-}
-
-// dropPeers takes the shards from the members that match. The caller must hold peers.mu.
-func (r *Replicator) dropPeers(match func(*peer) bool) {
-	if old := r.peers.live; slices.ContainsFunc(old, match) {
-		r.assign(slices.DeleteFunc(slices.Clone(old), match))
-		for _, p := range old {
-			if match(p) {
-				p.cancel() // its pending renewals continue on this node
-			}
-		}
-	}
-}
-
-// assign divides the shards among this member and live. The caller must hold peers.mu.
-func (r *Replicator) assign(live []*peer) {
-	r.peers.live = live
-	for _, d := range r.drivers {
-		d.preferred.Store(preferred(d.index, r.peers.self, live))
-	}
-}
-
-// preferred returns a shard's preferred member, or nil for self. It uses rendezvous hashing (Thaler
-// and Ravishankar, 1998), so the loss of a member moves only that member's shards.
-func preferred(shard uint32, self string, peers []*peer) (best *peer) {
-	weight := func(address string) uint64 {
-		sum := sha256.Sum256(binary.BigEndian.AppendUint32([]byte(address), shard))
-		return binary.BigEndian.Uint64(sum[:])
-	}
-	var highest uint64
-	if self != "" {
-		highest = weight(self)
-	}
-	for _, p := range peers {
-		if w := weight(p.address); w > highest {
-			best, highest = p, w
-		}
-	}
-	return best
 }
