@@ -244,8 +244,8 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 	} else {
 		e, alive := rp.dir.Alive(m.ServerID)
 		m.Address, m.Site, m.Reachable, m.RoundTrip, m.Unsynced = e.Address, e.Site, alive, e.RoundTrip, e.Unsynced
-		m.NoArbiter, m.ShortOfCPU, m.ArbiterRoundTrip = e.NoArbiter &&
-			rp.driver.inUse(), e.ShortOfCPU, e.ArbiterRoundTrip
+		m.NoArbiter = e.NoArbiter && rp.driver.inUse()
+		m.ShortOfCPU, m.ArbiterRoundTrip = e.ShortOfCPU, e.ArbiterRoundTrip
 		m.FailedStores, m.StoreErrors = slices.Clone(e.FailedStores), slices.Clone(e.StoreErrors)
 		m.Release, m.MaxFeatureLevel, m.security = e.Release, e.MaxLevel, e.Security
 		if cause, failed := rp.prober.tlsErrors.Load(e.Address); failed && !alive {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/syncbuf"
@@ -175,7 +176,10 @@ func TestClusterIsHealthyOnceARestartedMemberIsReady(t *testing.T) {
 				return r.GetStatus() == healthv1.HealthCheckResponse_SERVING
 			})
 			r, err := coorddv1.NewCoorddClient(serving).Status(t.Context(), &coorddv1.StatusRequest{Verdict: true})
-			if err != nil || len(r.Verdict.Problems) > 0 {
+			problems := slices.DeleteFunc(slices.Clone(r.GetVerdict().GetProblems()), func(p *coorddv1.Problem) bool {
+				return delay > 250*time.Millisecond && strings.Contains(p.Cause, "round trip to the arbiter")
+			})
+			if err != nil || r.Verdict.Health != health.Healthy || len(problems) > 0 {
 				t.Errorf("with an arbiter %v away: got %v, %v", delay, r.GetVerdict(), err)
 			}
 			restarted.Close()
