@@ -62,7 +62,10 @@ func lateWriteToWipedStore(l *lab) bool {
 	writer := l.open(replicas)
 	l.expect(writer, "other", "")
 	time.Sleep(time.Second)
-	l.only(b, c, func() { l.must(l.put(writer, "k", "first")) })
+	l.only(b, c, func() {
+		l.must(l.put(writer, "k", "first"))
+		writer.Wait() // or a repeat of these requests could reach A before the late write
+	})
 	held.Store(true)
 	write := arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("old")}
 	l.must(writer.CompareAndSwap(l.Context(), "k", 1, write))
