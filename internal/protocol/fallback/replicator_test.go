@@ -581,10 +581,11 @@ func TestInstallAllToleratesFaultsAndReclaims(t *testing.T) {
 			t.Fatal(err)
 		}
 		reclaiming.Wait()
-		if store.maxInflight > 64+maxConcurrentShards {
-			t.Errorf("%d concurrent requests", store.maxInflight)
-		}
-		store.set(func() { store.lossRate = 0 })
+		store.set(func() { // the shards are still being polled
+			if store.lossRate = 0; store.maxInflight > 64+maxConcurrentShards {
+				t.Errorf("%d concurrent requests", store.maxInflight)
+			}
+		})
 		r.Serve(afterGrace(2, 1))
 		all, err := r.ConfirmAll(t.Context())
 		if err != nil || len(all) != len(held) {
