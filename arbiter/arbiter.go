@@ -186,9 +186,9 @@ func Unreachable(key string, err error) error {
 	return fmt.Errorf("register %s: %w: %w", key, ErrUnreachable, err)
 }
 
-// Cause strips the key and the outcome from a store's error.
+// Cause strips the key and the outcome from a store's error. It returns nil only if err is nil.
 func Cause(err error) error {
-	if unknown, ok := errors.AsType[*UnknownError](err); ok {
+	if unknown, ok := errors.AsType[*UnknownError](err); ok && unknown.Err != nil {
 		return unknown.Err
 	}
 	if multi, ok := err.(interface{ Unwrap() []error }); ok {

@@ -199,10 +199,10 @@ func noVoteError(m, set marker) error {
 		return errs.Errorf(nil, "a change of the stores has not reached it; repeat the last coordd arbiter command")
 	case m.Arbiter != set.Arbiter:
 		return errs.Errorf(nil, "it belongs to another arbiter; check its URL")
-	case m.Generation > set.Generation && m.has(m.Self) && !m.splitFrom(set):
-		return errUnfinished
 	case m.splitFrom(set):
 		return errs.Errorf(nil, "it has continued as a separate arbiter; stop the members that use it")
+	case m.Generation > set.Generation && m.has(m.Self):
+		return errUnfinished
 	}
 	return errs.Errorf(nil, "it was removed from the arbiter; run coordd arbiter add to use it again")
 }

@@ -176,10 +176,12 @@ func TestClusterIsHealthyOnceARestartedMemberIsReady(t *testing.T) {
 				return r.GetStatus() == healthv1.HealthCheckResponse_SERVING
 			})
 			r, err := coorddv1.NewCoorddClient(serving).Status(t.Context(), &coorddv1.StatusRequest{Verdict: true})
-			problems := slices.DeleteFunc(slices.Clone(r.GetVerdict().GetProblems()), func(p *coorddv1.Problem) bool {
-				return delay > 250*time.Millisecond && strings.Contains(p.Cause, "round trip to the arbiter")
-			})
-			if err != nil || r.Verdict.Health != health.Healthy || len(problems) > 0 {
+			problems, warning := r.GetVerdict().GetProblems(), "round trip to the arbiter from "+c.Host(follower)
+			wanted := len(problems) == 0
+			if delay > 250*time.Millisecond {
+				wanted = len(problems) == 1 && strings.Contains(problems[0].Cause, warning)
+			}
+			if err != nil || r.Verdict.Health != health.Healthy || !wanted {
 				t.Errorf("with an arbiter %v away: got %v, %v", delay, r.GetVerdict(), err)
 			}
 			restarted.Close()

@@ -119,13 +119,13 @@ func (c *Cluster) serverID(i int) string {
 }
 
 // forwardAdmin sends an operator's request to the leader, as node by would forward it.
-func (c *Cluster) forwardAdmin(leader, by int, req *peerv1.AdminRequest) error {
+func (c *Cluster) forwardAdmin(leader, by int, timeout time.Duration, req *peerv1.AdminRequest) error {
 	conn, err := transport.NewClientConn(c.Addr(leader), nil, c.Net.Host("operator"))
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	req.ForwardedBy = c.serverID(by)
 	_, err = peerv1.NewPeerClient(conn).Admin(ctx, req)
@@ -133,11 +133,11 @@ func (c *Cluster) forwardAdmin(leader, by int, req *peerv1.AdminRequest) error {
 }
 
 func (c *Cluster) forwardRemove(leader, by int, name string) error {
-	return c.forwardAdmin(leader, by, &peerv1.AdminRequest{Remove: &adminv1.RemoveRequest{Name: name}})
+	return c.forwardAdmin(leader, by, 10*time.Second, &peerv1.AdminRequest{Remove: &adminv1.RemoveRequest{Name: name}})
 }
 
 // transferLeadership lets Raft choose the successor if to is empty.
 func (c *Cluster) transferLeadership(leader int, to string) error {
 	req := &peerv1.AdminRequest{TransferLeadership: &adminv1.TransferLeadershipRequest{To: to}}
-	return c.forwardAdmin(leader, (leader+2)%c.Size(), req)
+	return c.forwardAdmin(leader, (leader+2)%c.Size(), 5*time.Second, req)
 }

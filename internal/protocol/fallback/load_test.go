@@ -175,73 +175,66 @@ func TestRenewalsDoNotWaitBehindGrants(t *testing.T) {
 	})
 }
 
-// onePeer implements Peers for a cluster with one other member.
+// onePeer implements Peers for a cluster with one other member that responds.
 type onePeer struct {
 	*Replicator
+	store  *testStore // its link to the arbiter
 	silent atomic.Bool
+
+	faster bool // its link is much faster than this node's
+	lost   bool // there is also a member that never responds
 }
 
-func (p *onePeer) Addresses() (string, []string) { return "n1", []string{"n2"} }
+// serve starts the other member on the arbiter behind local, and returns the configuration of this node.
+func (p *onePeer) serve(t *testing.T, local *testStore, shards uint32) Config {
+	p.store = newTestStore(arbiterLatency)
+	p.store.Memory = local.Memory
+	p.Replicator, _ = serveLeases(t, config(p.store, shards), 0)
+	cfg := config(local, shards)
+	cfg.Peers = p
+	return cfg
+}
 
-func (p *onePeer) Extend(ctx context.Context, _ string, ops []table.Op) ([]bool, error) {
-	if p.silent.Load() {
+func (p *onePeer) Addresses() (self string, others []string) {
+	if others = []string{"n2"}; p.lost {
+		others = append(others, "lost")
+	}
+	if p.faster {
+		return "", others
+	}
+	return "n1", others
+}
+
+func (p *onePeer) Extend(ctx context.Context, address string, ops []table.Op) ([]bool, error) {
+	if address == "lost" || p.silent.Load() {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
 	return p.ExtendForPeer(ctx, ops)
 }
 
-// lostPeer adds a member that never responds.
-type lostPeer struct{ *onePeer }
-
-func (lostPeer) Addresses() (string, []string) { return "n1", []string{"n2", "lost"} }
-
-func (p lostPeer) Extend(ctx context.Context, address string, ops []table.Op) ([]bool, error) {
-	if address == "lost" {
-		<-ctx.Done()
-		return nil, ctx.Err()
-	}
-	return p.onePeer.Extend(ctx, address, ops)
-}
-
 func TestLostMemberDoesNotDelayForwarding(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		const shards = 8
-		store := newTestStore(arbiterLatency)
-		remote := newTestStore(arbiterLatency)
-		remote.Memory = store.Memory
+		store, p := newTestStore(arbiterLatency), &onePeer{lost: true}
 		_, held := serveLeases(t, config(store, shards), 4*shards)
-		p := &onePeer{}
-		p.Replicator, _ = serveLeases(t, config(remote, shards), 0)
-		cfg := config(store, shards)
-		cfg.Peers = lostPeer{p}
-		r, _ := serveLeases(t, cfg, 0)
+		r, _ := serveLeases(t, p.serve(t, store, shards), 0)
 		if _, err := r.ConfirmAll(t.Context()); err != nil { // takes one round trip
 			t.Fatal(err)
 		}
 		timeRenewal(t, r, table.Renewed, held...)
-		if _, swaps := remote.counts(); swaps == 0 {
+		if _, swaps := p.store.counts(); swaps == 0 {
 			t.Error("no renewal was forwarded")
 		}
 	})
 }
 
-// fasterPeer has a much faster link to the arbiter than this node.
-type fasterPeer struct{ *onePeer }
-
-func (fasterPeer) Addresses() (string, []string) { return "", []string{"n2"} }
-
 // A short lease could not wait for a silent member and then for a slow write.
 func TestSlowLinkForwardsOnlyLongLeases(t *testing.T) {
 	for ttl, forwarded := range map[time.Duration]bool{minSlowLinkTTL - time.Second: false, minSlowLinkTTL: true} {
 		bubble.Test(t, func(t *testing.T) {
-			local, remote := newTestStore(arbiterLatency), newTestStore(arbiterLatency)
-			remote.Memory = local.Memory
-			p := &onePeer{}
-			p.Replicator, _ = serveLeases(t, config(remote, 1), 0)
-			cfg := config(local, 1)
-			cfg.Peers = fasterPeer{p}
-			r, _ := serveLeases(t, cfg, 0)
+			p := &onePeer{faster: true}
+			r, _ := serveLeases(t, p.serve(t, newTestStore(arbiterLatency), 1), 0)
 			op := acquireOf("job", alice)
 			op.TTL = ttl
 			res, err := do(r, op)
@@ -249,7 +242,7 @@ func TestSlowLinkForwardsOnlyLongLeases(t *testing.T) {
 				t.Fatal(err)
 			}
 			timeRenewal(t, r, table.Renewed, res.Lease.Ref())
-			if _, swaps := remote.counts(); swaps > 0 != forwarded {
+			if _, swaps := p.store.counts(); swaps > 0 != forwarded {
 				t.Errorf("TTL %v: the other member wrote %d times", ttl, swaps)
 			}
 		})
@@ -259,33 +252,28 @@ func TestSlowLinkForwardsOnlyLongLeases(t *testing.T) {
 func TestRenewalsSurviveLossOfPreferredMember(t *testing.T) {
 	for _, tc := range []struct {
 		name  string
-		fail  func(*onePeer, *testStore)
+		fail  func(*onePeer)
 		delay time.Duration
 	}{
-		{"stopped", func(p *onePeer, _ *testStore) { p.Close() }, 0},
-		{"silent", func(p *onePeer, _ *testStore) { p.silent.Store(true) }, pingInterval + pingTimeout},
-		{"arbiter refuses", func(_ *onePeer, s *testStore) { s.set(func() { s.down = true }) }, 0},
-		{"arbiter hangs", func(_ *onePeer, s *testStore) { s.set(func() { s.hang = true }) }, time.Second},
+		{"stopped", func(p *onePeer) { p.Close() }, 0},
+		{"silent", func(p *onePeer) { p.silent.Store(true) }, pingInterval + pingTimeout},
+		{"arbiter refuses", func(p *onePeer) { p.store.set(func() { p.store.down = true }) }, 0},
+		{"arbiter hangs", func(p *onePeer) { p.store.set(func() { p.store.hang = true }) }, time.Second},
 	} {
 		bubble.Test(t, func(t *testing.T) {
 			const shards, slack = 8, 5 * arbiterLatency
-			local, remote := newTestStore(arbiterLatency), newTestStore(arbiterLatency)
-			remote.Memory = local.Memory
 			p := &onePeer{}
-			p.Replicator, _ = serveLeases(t, config(remote, shards), 0)
-			cfg := config(local, shards)
-			cfg.Peers = p
-			r, held := serveLeases(t, cfg, 4*shards)
+			r, held := serveLeases(t, p.serve(t, newTestStore(arbiterLatency), shards), 4*shards)
 			time.Sleep(time.Second)
 			timeRenewal(t, r, table.Renewed, held...)
-			if _, swaps := remote.counts(); swaps == 0 {
+			if _, swaps := p.store.counts(); swaps == 0 {
 				t.Fatal("no renewal was forwarded")
 			}
 			for _, h := range held {
 				timeRenewal(t, r, table.Absent, leases.Ref{Name: h.Name, Token: h.Token + 1})
 			}
 
-			tc.fail(p, remote)
+			tc.fail(p)
 			if took := timeRenewal(t, r, table.Renewed, held...); took > tc.delay+pingInterval+slack {
 				t.Errorf("%s: the first renewal took %v", tc.name, took)
 			}

@@ -1,7 +1,6 @@
 package registers
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -59,5 +58,5 @@ func (m *WriteMonitor) ErrAfter(tolerance time.Duration) error {
 	if m.lastErr == nil || m.last.Sub(m.firstFailure) < tolerance {
 		return nil
 	}
-	return fmt.Errorf("writes fail: %w", cmp.Or(arbiter.Cause(m.lastErr), m.lastErr))
+	return fmt.Errorf("writes fail: %w", arbiter.Cause(m.lastErr))
 }

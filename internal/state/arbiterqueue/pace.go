@@ -1,7 +1,6 @@
 package arbiterqueue
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"math"
@@ -144,7 +143,7 @@ func (p *pacer) record(ctx context.Context, write bool, err error) {
 	if write && ctx.Err() == nil && errors.Is(err, arbiter.ErrUnreachable) {
 		latest = &p.rejected
 	}
-	*latest, p.slowAt = failure{cmp.Or(arbiter.Cause(err), err), time.Now()}, time.Now()
+	*latest, p.slowAt = failure{arbiter.Cause(err), time.Now()}, time.Now()
 }
 
 func (p *pacer) recentFailures() (failed, rejected error) {

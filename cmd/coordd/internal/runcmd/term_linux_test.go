@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -32,9 +33,7 @@ type outageJob struct {
 	holder                atomic.Pointer[runs.Holder] // of the latest call that failed
 	session               leases.ID                   // of the job's client
 	ended                 chan term
-
-	mu     sync.Mutex // guards stderr
-	stderr strings.Builder
+	stderr                syncbuf.Buffer
 }
 
 type outageRuns struct {
@@ -69,20 +68,8 @@ func (r outageRuns) Finish(ctx context.Context, h runs.Holder, attempt uint32, r
 	return r.Backend.Finish(ctx, h, attempt, result)
 }
 
-func (o *outageJob) Write(p []byte) (int, error) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.stderr.Write(p)
-}
-
-func (o *outageJob) said() string {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.stderr.String()
-}
-
 func (o *outageJob) start(name, flags string) {
-	o.job = &job{name: name, argv: []string{"true"}, stderr: o, signals: make(chan os.Signal)}
+	o.job = &job{name: name, argv: []string{"true"}, stderr: &o.stderr, signals: make(chan os.Signal)}
 	o.job.path, _ = lookPath("true")
 	fs := pflag.NewFlagSet("run", pflag.PanicOnError)
 	o.job.register(fs)
@@ -97,10 +84,10 @@ func (o *outageJob) start(name, flags string) {
 
 func (o *outageJob) await(text string) {
 	o.t.Helper()
-	for end, tick := time.Now().Add(time.Minute), time.Tick(10*time.Millisecond); !strings.Contains(o.said(),
+	for end, tick := time.Now().Add(time.Minute), time.Tick(10*time.Millisecond); !strings.Contains(o.stderr.String(),
 		text); <-tick {
 		if len(o.ended) > 0 || time.Now().After(end) {
-			o.t.Fatalf("got %q, want %q before the term ends", o.said(), text)
+			o.t.Fatalf("got %q, want %q before the term ends", o.stderr.String(), text)
 		}
 	}
 }
@@ -123,10 +110,10 @@ func (o *outageJob) want(outcome outcome, code int) {
 	select {
 	case got := <-o.ended:
 		if got.outcome != outcome || cli.ExitCode(got.err) != code {
-			o.t.Errorf("got %+v after %q, want outcome %d and code %d", got, o.said(), outcome, code)
+			o.t.Errorf("got %+v after %q, want outcome %d and code %d", got, o.stderr.String(), outcome, code)
 		}
 	case <-time.After(time.Minute):
-		o.t.Fatalf("the term has not ended: %q", o.said())
+		o.t.Fatalf("the term has not ended: %q", o.stderr.String())
 	}
 }
 
