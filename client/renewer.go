@@ -46,7 +46,13 @@ func newRenewer(c *Client) *renewer {
 }
 
 // renewDelay returns the delay between sending a successful request and the next renewal.
-func (l *Lease) renewDelay() time.Duration { return l.renewInterval - rand.N(l.renewInterval/10) }
+func (l *Lease) renewDelay() time.Duration {
+	d := l.renewInterval
+	if early := time.Duration(l.sessions.renewInterval.Load()); early > 0 {
+		d = min(d, max(early, l.req.TTL/10))
+	}
+	return d - rand.N(d/10)
+}
 
 // add starts renewing l at the given time. The caller must hold l.mu.
 func (r *renewer) add(l *Lease, at clock.Instant) {
@@ -136,6 +142,7 @@ func (r *renewer) call(b renewBatch) []renewBatch {
 		}
 		return allTransient(results)
 	})
+	b.leases[0].sessions.setRenewInterval(s, c.clock.Now().Sub(sent))
 	if len(results) == 0 && err != nil {
 		r.renewFailed(sent, err, b.leases...)
 		return nil

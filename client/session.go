@@ -88,7 +88,8 @@ type sessionKeeper struct {
 	leases int // unsettled leases that use it; guarded by Client.mu
 	direct directPath
 
-	fallback atomic.Pointer[fallbackCalls] // of the latest session, or nil
+	fallback      atomic.Pointer[fallbackCalls] // of the latest session, or nil
+	renewInterval atomic.Int64                  // a time.Duration; see setRenewInterval
 
 	mu              sync.Mutex     // guards the fields below
 	session         leases.Session // nil while disconnected
@@ -223,8 +224,19 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 		k.busyUntil = time.Now().Add(busyPeriod)
 	}
 	k.setDirect(s)
+	k.setRenewInterval(s, 0)
 	k.fallback.Store(newFallbackCalls(s))
 	k.client.log.Info("connected", "node", s.Info().Node)
+}
+
+// setRenewInterval adopts the node's request for early renewals, given the duration of the latest one. After a slow
+// one, they could add to an overload that the node does not see.
+func (k *sessionKeeper) setRenewInterval(s leases.Session, took time.Duration) {
+	interval := s.Info().RenewInterval
+	if took > interval/4 {
+		interval = 0
+	}
+	k.renewInterval.Store(int64(interval))
 }
 
 // call makes one request. It waits up to 2*d for a session, and fails with leases.ErrUnknownOutcome

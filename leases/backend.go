@@ -98,6 +98,9 @@ type Info struct {
 	// may be after a failover. It is 0 if there are few clients, and behind a load balancer once the
 	// session has promptly renewed a lease.
 	ReconnectTime time.Duration
+	// RenewInterval, if not 0, asks holders to renew this often, or every tenth of a TTL if that is longer. Their
+	// leases then have more time left in a takeover. It may change with each renewal.
+	RenewInterval time.Duration
 	// Shards is the number of shards while the node serves in fallback mode, and otherwise 0.
 	Shards uint32
 }

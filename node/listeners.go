@@ -196,25 +196,26 @@ func (ls *listeners) listen(ctx context.Context) error {
 		}
 	}
 	config := server.Config{
-		Listener:    ls.gate.Listener(listener),
-		TLS:         ls.cfg.TLS,
-		Authorizer:  ls.authorizer,
-		Log:         ls.log,
-		Sessions:    ls.backend,
-		Cluster:     ls.router,
-		Checkpoints: ls.syncer.Checkpoints(),
-		Topics:      ls.syncer.Topics(),
-		Runs:        ls.runs,
-		Status:      ls.reporter.serveStatus,
-		Health:      ls.health.checks(),
-		Reflection:  ls.cfg.Reflection,
-		Drill:       ls.drills(),
-		Peer:        ls.peers,
-		AcceptRaft:  ls.links.acceptRaft,
-		AddressOf:   ls.local.addressOf,
-		Members:     ls.reporter.memberAddresses,
-		Recovery:    ls.router.recovery,
-		Limits:      server.Limits{Sessions: ls.gate.Total},
+		Listener:      ls.gate.Listener(listener),
+		TLS:           ls.cfg.TLS,
+		Authorizer:    ls.authorizer,
+		Log:           ls.log,
+		Sessions:      ls.backend,
+		Cluster:       ls.router,
+		Checkpoints:   ls.syncer.Checkpoints(),
+		Topics:        ls.syncer.Topics(),
+		Runs:          ls.runs,
+		Status:        ls.reporter.serveStatus,
+		Health:        ls.health.checks(),
+		Reflection:    ls.cfg.Reflection,
+		Drill:         ls.drills(),
+		Peer:          ls.peers,
+		AcceptRaft:    ls.links.acceptRaft,
+		AddressOf:     ls.local.addressOf,
+		Members:       ls.reporter.memberAddresses,
+		Recovery:      ls.router.recovery,
+		RenewInterval: ls.backend.renewInterval,
+		Limits:        server.Limits{Sessions: ls.gate.Total},
 	}
 	if ls.cfg.TLS != nil {
 		config.Admin = ls.admin
@@ -284,7 +285,7 @@ func (ls *listeners) listenHTTP(ctx context.Context) (err error) {
 	}
 	ls.service = server.NewService(server.ServiceConfig{
 		Backend: server.Queued(ls.router, ls.router.recovery), TryRenew: ls.router.tryRenew,
-		Status: ls.reporter.statusAnywhere, Log: ls.log,
+		Status: ls.reporter.statusAnywhere, RenewInterval: ls.backend.renewInterval, Log: ls.log,
 	})
 	config := gateway.Config{
 		Cluster: ls.service, Checkpoints: ls.service.Checkpoints(ls.syncer.Checkpoints()),

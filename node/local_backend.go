@@ -3,7 +3,11 @@ package node
 import (
 	"cmp"
 	"context"
+	"time"
 
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/lessor"
@@ -44,7 +48,8 @@ func (b *localBackend) Open(
 		return nil, err
 	}
 	info := b.info()
-	info.MaxTTL, info.AuthorityLease = b.cfg.MaxDelegatedTTL, 0 // takeovers do not affect its leases
+	info.MaxTTL = b.cfg.MaxDelegatedTTL
+	info.AuthorityLease, info.RenewInterval = 0, 0 // takeovers do not affect its leases
 	return d.Lessor.Open(session, info, on, quota)
 }
 
@@ -53,8 +58,17 @@ func (b *localBackend) info() leases.Info {
 	return leases.Info{
 		Cluster: b.local.identity().Cluster, Node: b.cfg.Name, MaxClockDrift: leases.MaxClockDrift,
 		MaxTTL:          b.cfg.MaxTTL,
-		ElectionTimeout: b.cfg.ElectionTimeout, AuthorityLease: root.Params.Lease(),
+		ElectionTimeout: b.cfg.ElectionTimeout, AuthorityLease: root.Params.Lease(), RenewInterval: b.renewInterval(),
 	}
+}
+
+// renewInterval returns the current leases.Info.RenewInterval. In fallback mode, each renewal costs a write.
+func (b *localBackend) renewInterval() time.Duration {
+	if root, _ := b.driver.root(); root.Mode != authority.Raft || !b.cfg.hooks.Rules.On(rules.EarlyRenewal) {
+		return 0
+	}
+	clients, limit := b.gate.Clients.Cluster()
+	return timing.EarlyRenewInterval(clients, cmp.Or(limit, ClientsPerCPU))
 }
 
 // reader responds to reads of some names.

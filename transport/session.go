@@ -41,6 +41,8 @@ type session struct {
 	balanced bool        // it leads through a load balancer
 	settled  atomic.Bool // it has renewed or reclaimed a lease within promptRenewal
 
+	renewInterval atomic.Pointer[time.Duration] // from the latest renewal, or nil
+
 	// Only receive uses these.
 	delivering []*call // buffer for deliver
 	ticket     *string // the node's latest reconnect ticket, or nil
@@ -181,6 +183,9 @@ func (l *link) openError(ctx context.Context, err error) error {
 // Info implements leases.Session.
 func (s *session) Info() leases.Info {
 	info := s.info
+	if latest := s.renewInterval.Load(); latest != nil {
+		info.RenewInterval = *latest
+	}
 	if info.ReconnectTime == 0 || !s.balanced || !s.settled.Load() {
 		return info
 	}
@@ -366,6 +371,7 @@ func (s *session) doBatch(ctx context.Context, msgs []*coorddv1.Call) ([]error, 
 				Reason: fmt.Sprintf("node %s returned %d results for %d leases", s.info.Node, len(r.Renewed), want),
 			}
 		}
+		s.renewInterval.Store(new(time.Duration(r.RenewIntervalMs) * time.Millisecond))
 		for _, st := range r.Renewed {
 			each = append(each, wire.FromStatus(st))
 		}

@@ -140,6 +140,14 @@ func (l *ClientLimit) Here() int {
 	return l.here
 }
 
+// Cluster returns the clients of the whole cluster, and their limit or 0.
+func (l *ClientLimit) Cluster() (clients, limit int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	all, _ := l.clusterUse()
+	return all.Used, all.Limit
+}
+
 // Use returns the cluster's use of the limit, and that of each rule on this member.
 func (l *ClientLimit) Use(rules []*leases.Quota) []leases.QuotaUse {
 	l.mu.Lock()

@@ -59,6 +59,9 @@ type Config struct {
 	Policy           string             // text of a policy file; turns on TLS for nodes and Clients
 	BeforeStart      func(*Cluster)     // called before any node starts, to set up faults
 	Configure        func(*node.Config) // adjusts the configuration at each start; optional
+	// EarlyRenewals lets holders renew as often as in a real cluster with few clients. Without it, tests see the
+	// worst case.
+	EarlyRenewals bool
 }
 
 // Cluster is a set of nodes, numbered from 0, with their network and clients. Its methods are not
@@ -212,6 +215,9 @@ func (c *Cluster) TryStart(i int) error {
 		Rules: c.cfg.Rules, Build: m.build, Storage: m.disk.mount(m.writes, c.cfg.LogWrite),
 		Log:  func(l fsm.Log) fsm.Log { return &proposals{l, proposed, c} },
 		Raft: c.configureRaft,
+	}
+	if !c.cfg.EarlyRenewals {
+		hooks.Rules = hooks.Rules.Without(rules.EarlyRenewal)
 	}
 	if c.cfg.Sites != nil {
 		cfg.Site = c.cfg.Sites[i]

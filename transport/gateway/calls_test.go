@@ -109,20 +109,20 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 				AcquiredAtUnixMs: 1767225600000, Waited: true,
 			},
 			responseJSON: `{"name":"a/b:c dü\"","session":"` + session + `","attempt":"` + attempt + `","token":` +
-				tokenJSON + `,"ttl_ms":15000,"acquired_at_unix_ms":"1767225600000","waited":true,"proof":""}`,
+				tokenJSON + `,"ttl_ms":15000,"acquired_at_unix_ms":"1767225600000","waited":true,"proof":"","renew_interval_ms":0}`,
 		},
 		{
 			name: "acquire, minimal", method: "POST", path: "/v1/acquire", body: `{"name":"a","ttl_ms":1000}`,
 			want:         &coorddv1.AcquireRequest{Name: "a", TtlMs: 1000},
 			response:     &coorddv1.AcquireResponse{Name: "a", Token: 1},
-			responseJSON: `{"name":"a","session":"","attempt":"","token":"1","ttl_ms":0,"acquired_at_unix_ms":"0","waited":false,"proof":""}`,
+			responseJSON: `{"name":"a","session":"","attempt":"","token":"1","ttl_ms":0,"acquired_at_unix_ms":"0","waited":false,"proof":"","renew_interval_ms":0}`,
 		},
 		{
 			name: "acquire, camelCase names", method: "POST", path: "/v1/acquire",
 			body:         `{"name":"a","ttlMs":1000,"waitMs":"7"}`,
 			want:         &coorddv1.AcquireRequest{Name: "a", TtlMs: 1000, WaitMs: 7},
 			response:     &coorddv1.AcquireResponse{},
-			responseJSON: `{"name":"","session":"","attempt":"","token":"0","ttl_ms":0,"acquired_at_unix_ms":"0","waited":false,"proof":""}`,
+			responseJSON: `{"name":"","session":"","attempt":"","token":"0","ttl_ms":0,"acquired_at_unix_ms":"0","waited":false,"proof":"","renew_interval_ms":0}`,
 		},
 		{
 			name: "withdraw", method: "POST", path: "/v1/withdraw",
@@ -134,13 +134,13 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 			name: "renew", method: "POST", path: "/v1/renew",
 			body:     `{"name":"a","session":"` + session + `","token":` + tokenJSON + `}`,
 			want:     &coorddv1.RenewRequest{Name: "a", Session: session, Token: token},
-			response: &coorddv1.RenewResponse{}, responseJSON: `{}`,
+			response: &coorddv1.RenewResponse{RenewIntervalMs: 2000}, responseJSON: `{"renew_interval_ms":2000}`,
 		},
 		{
 			name: "renew, the token as a number", method: "POST", path: "/v1/renew",
 			body:     `{"name":"a","session":"` + session + `","token":9007199254740991}`,
 			want:     &coorddv1.RenewRequest{Name: "a", Session: session, Token: token},
-			response: &coorddv1.RenewResponse{}, responseJSON: `{}`,
+			response: &coorddv1.RenewResponse{RenewIntervalMs: 2000}, responseJSON: `{"renew_interval_ms":2000}`,
 		},
 		{
 			name: "reclaim", method: "POST", path: "/v1/reclaim",

@@ -52,10 +52,11 @@ type Config struct {
 	Authorizer *Authorizer
 	// Sessions serves lease calls. Its Open fails while this node is not serving.
 	Sessions leases.Backend
-	// Cluster, Members and Recovery are described in ServiceConfig.
-	Cluster  leases.Backend
-	Members  func() (all, standbys []string)
-	Recovery func() Recovery
+	// Cluster, Members, Recovery and RenewInterval are described in ServiceConfig.
+	Cluster       leases.Backend
+	Members       func() (all, standbys []string)
+	Recovery      func() Recovery
+	RenewInterval func() time.Duration
 	// Status serves the Status call. The request is already validated.
 	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
 	Peer   peerv1.PeerServer
@@ -106,7 +107,7 @@ func New(cfg Config) *Server {
 		}),
 		service: NewService(ServiceConfig{
 			Backend: cfg.Sessions, Cluster: cfg.Cluster, Status: cfg.Status, Members: cfg.Members, Limits: cfg.Limits,
-			Recovery: cfg.Recovery, Log: cfg.Log,
+			Recovery: cfg.Recovery, RenewInterval: cfg.RenewInterval, Log: cfg.Log,
 		}),
 		log: cfg.Log,
 		grpc: NewGRPC(cfg.Log, append(authorizer.options(false),

@@ -44,8 +44,10 @@ type ServiceConfig struct {
 	// TryRenew may renew a lease for a unary call, at less cost than a session of Backend. Unless it
 	// has decided the call, its error is ignored and a session follows. It may be nil.
 	TryRenew func(ctx context.Context, session leases.ID, held leases.Ref) (decided bool, err error)
-	Limits   Limits
-	Log      *slog.Logger // nil: silent
+	// RenewInterval returns the current leases.Info.RenewInterval for names outside domains. It may be nil.
+	RenewInterval func() time.Duration
+	Limits        Limits
+	Log           *slog.Logger // nil: silent
 }
 
 // Service implements coordd.v1.Coordd on top of a backend. Register it with a server from NewGRPC.
@@ -57,6 +59,7 @@ type Service struct {
 	status   func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
 	members  func() (all, standbys []string)
 	tryRenew func(context.Context, leases.ID, leases.Ref) (bool, error)
+	interval func() time.Duration
 	log      *slog.Logger
 
 	maxAcquires int // per session stream
@@ -85,6 +88,7 @@ func NewService(cfg ServiceConfig) *Service {
 	s := &Service{
 		backend: cfg.Backend, cluster: cfg.Cluster, status: cfg.Status, members: cfg.Members, log: cfg.Log,
 		tryRenew:    cfg.TryRenew,
+		interval:    cfg.RenewInterval,
 		maxAcquires: cmp.Or(cfg.Limits.SessionAcquires, 131072),
 		maxSessions: cmp.Or(cfg.Limits.Sessions, 65536),
 		acquires:    make(chan struct{}, cmp.Or(cfg.Limits.UnaryAcquires, 16384)),
@@ -93,6 +97,15 @@ func NewService(cfg ServiceConfig) *Service {
 	}
 	s.closing, s.beginClose = context.WithCancel(context.Background())
 	return s
+}
+
+// renewInterval returns what responses about a domain ask of holders, in milliseconds. A takeover does not affect
+// delegated leases.
+func (s *Service) renewInterval(domain string) uint32 {
+	if s.interval == nil || domain != "" {
+		return 0
+	}
+	return wire.MillisUp(s.interval())
 }
 
 // Close ends sessions, watches and queued acquires immediately, and other calls after a second. New

@@ -92,6 +92,7 @@ type serverStream struct {
 
 	first   chan *coorddv1.SessionRequest // passes the first message from read to open
 	opened  chan struct{}                 // closed when session is set
+	domain  string
 	session leases.Session
 	async   asyncSession // session, if it supports callbacks
 
@@ -148,7 +149,7 @@ func (ss *serverStream) open() error {
 	if err := leases.ValidateDomain(msg.Open.Domain); msg.Open.Domain != "" && err != nil {
 		return err
 	}
-	if msg.Open.Domain != "" { // opening takes a free domain
+	if ss.domain = msg.Open.Domain; ss.domain != "" { // opening takes a free domain
 		if err := ss.caller.requirePart(auth.Acquire, msg.Open.Domain+"/"); err != nil {
 			return err
 		}
@@ -204,6 +205,7 @@ func (ss *serverStream) run() error {
 	info := ss.session.Info() // the leader's, if the session is forwarded
 	info.ReconnectTime = max(info.ReconnectTime, mux.ReconnectTime(localAddr(ss.ctx)))
 	opened := wire.ToOpened(info)
+	opened.RenewIntervalMs = ss.renewInterval(ss.domain)
 	ticketReplaced := mux.TicketsReplaced(localAddr(ss.ctx))
 	opened.ReconnectTicket = TicketFor(ss.ctx, localAddr(ss.ctx))
 	if ss.members != nil {

@@ -33,7 +33,9 @@ func (s *Service) Acquire(ctx context.Context, r *coorddv1.AcquireRequest) (*coo
 	if err == nil {
 		g, err = s.acquireOrUndo(ctx, a)
 	}
-	return respond(toAcquireResponse(a, g), err)
+	resp := toAcquireResponse(a, g)
+	resp.RenewIntervalMs = s.renewInterval(leases.DomainOf(r.Name))
+	return respond(resp, err)
 }
 
 // acquireOrUndo withdraws a generated attempt if it may have been granted without the client

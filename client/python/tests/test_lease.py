@@ -100,6 +100,29 @@ def test_renewal_counts_from_its_send(proxy: Proxy, name: str, advance: Advance)
         assert lease.remaining() <= 89
 
 
+@pytest.mark.parametrize(("asked", "took", "want"), [(30, 0, 30), (1, 0, 20), (90, 0, 50), (0, 0, 50), (4, 1.5, 50)])
+def test_renews_as_early_as_the_cluster_asks(
+    proxy: Proxy, name: str, advance: Advance, asked: int, took: float, want: int
+) -> None:
+    def ask(milliseconds: int, delay: float = 0) -> Callable[[Json, Forward], Reply]:
+        def rule(body: Json, forward: Forward) -> Reply:
+            status, response = forward()
+            advance(delay)
+            return status, response | {"renew_interval_ms": milliseconds}
+
+        return rule
+
+    proxy.rules["acquire"] = ask(25_000)
+    proxy.once("renew", ask(asked * 1000, took))
+    with coordd.Client(proxy.url).lease(name, ttl=200) as lease:
+        assert lease._interval == 25
+        advance(26)
+        eventually(lambda: lease._interval == want)
+        sent = len(proxy.sent("renew"))
+        advance(want - took + 1)
+        eventually(lambda: len(proxy.sent("renew")) > sent)
+
+
 def test_late_renewal_does_not_revive(proxy: Proxy, name: str, advance: Advance) -> None:
     def late(body: Json, forward: Forward) -> Reply:
         advance(14)  # past the old deadline, but not past the one that this would set

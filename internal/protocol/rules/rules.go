@@ -11,6 +11,8 @@ const (
 	Identity Rule = iota
 	// OneWayIgnored: a node ignores a member that it cannot connect to (V28).
 	OneWayIgnored
+	// EarlyRenewal: a cluster with few clients asks holders to renew more often (V31).
+	EarlyRenewal
 	// DecidedTerm: an entry applies only in the term in which it was proposed (section 2, S41).
 	DecidedTerm
 	// QuorumCheckFreshness: a quorum check covers only requests that preceded it (N4, S19).
@@ -353,8 +355,10 @@ const (
 type Set struct{ off [(count + 63) / 64]uint64 }
 
 // Without returns a Set with the given rules disabled.
-func Without(rules ...Rule) Set {
-	var s Set
+func Without(rules ...Rule) Set { return Set{}.Without(rules...) }
+
+// Without returns s with the given rules disabled too.
+func (s Set) Without(rules ...Rule) Set {
 	for _, r := range rules {
 		s.off[r/64] |= 1 << (r % 64)
 	}

@@ -16,6 +16,16 @@ const Headroom = 2 * time.Second
 // RenewInterval returns the longest time from sending a successful request to the next renewal.
 func RenewInterval(ttl time.Duration) time.Duration { return ttl / 4 }
 
+// EarlyRenewInterval returns how often a cluster in Raft mode asks holders to renew, or 0 if it has too many clients.
+// A takeover then finds up to 3 s more of each lease left, which covers a second fault (V31). Headroom does not
+// count on it. The renewals never exceed a quarter of those that limit clients cause at the default TTL.
+func EarlyRenewInterval(clients, limit int) time.Duration {
+	if 4*clients >= limit {
+		return 0
+	}
+	return max(leases.DefaultTTL/10, leases.DefaultTTL*time.Duration(clients)/time.Duration(limit))
+}
+
 // KillAfter returns the default time from SIGTERM to SIGKILL in coordd run.
 func KillAfter(ttl time.Duration) time.Duration { return min(3*time.Second, ttl/4) }
 

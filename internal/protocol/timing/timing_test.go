@@ -48,3 +48,14 @@ func TestAbandonedImportIsNoLongerThanTakeover(t *testing.T) {
 		t.Errorf("members abandon an import after %v, want at most the default authority lease", got)
 	}
 }
+
+func TestEarlyRenewalsStayBelowAQuarterOfTheFullLoad(t *testing.T) {
+	const limit = 2000
+	usual := timing.RenewInterval(leases.DefaultTTL)
+	for clients := range 2 * limit {
+		d := timing.EarlyRenewInterval(clients, limit)
+		if (d == 0) != (clients >= limit/4) || d >= usual || d != 0 && time.Duration(4*clients)*usual > limit*d {
+			t.Fatalf("%d clients: got %v", clients, d)
+		}
+	}
+}

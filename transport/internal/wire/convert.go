@@ -224,7 +224,7 @@ func ToOpened(i leases.Info) *coorddv1.Opened {
 		Cluster: i.Cluster[:], Node: Truncate(i.Node, MaxDetail), MaxClockDrift: i.MaxClockDrift,
 		MaxTtlMs: MillisUp(i.MaxTTL), ElectionTimeoutMs: MillisUp(i.ElectionTimeout),
 		AuthorityLeaseMs: MillisUp(i.AuthorityLease), ReconnectTimeMs: MillisUp(i.ReconnectTime),
-		Shards: i.Shards,
+		Shards: i.Shards, RenewIntervalMs: MillisUp(i.RenewInterval),
 	}
 }
 
@@ -239,7 +239,7 @@ func FromOpened(o *coorddv1.Opened) (leases.Info, error) {
 	return leases.Info{
 		Cluster: cluster, Node: o.Node, MaxClockDrift: o.MaxClockDrift, MaxTTL: fromMillis(o.MaxTtlMs),
 		ElectionTimeout: fromMillis(o.ElectionTimeoutMs), AuthorityLease: fromMillis(o.AuthorityLeaseMs),
-		ReconnectTime: fromMillis(o.ReconnectTimeMs), Shards: o.Shards,
+		ReconnectTime: fromMillis(o.ReconnectTimeMs), Shards: o.Shards, RenewInterval: fromMillis(o.RenewIntervalMs),
 	}, nil
 }
 

@@ -70,6 +70,7 @@ class Lease:
         self._wait_until, self._check_canceled = wait_until, check_canceled
         self.name, self.token, self.lost = name, 0, LossEvent(self.remaining)
         self._transport, self._ttl, self._pid = transport, ttl, os.getpid()
+        self._interval = ttl / 4  # between renewals
         self._validity = int(ttl * 1000) / 1000 * (1 - MAX_CLOCK_DRIFT)
         self._resend_after = min(1.0, ttl / 16)
         self._id: Json = {"name": name, "session": secrets.token_hex(16)}
@@ -264,6 +265,7 @@ class Lease:
             self._needs_release = requests > 1 or isinstance(err, Unavailable) or not err.code
             raise
         self.token = int(self._grant["token"])
+        self._set_interval(self._grant, 0)
         self._epoch = (self.token >> 32) + 1
         confirm = self._grant["waited"]
         give_up = now() + self._transport.timeout
@@ -295,7 +297,7 @@ class Lease:
 
         idle = self._idle if self._deadline or not uses_gevent() else None
         began, reserve = now(), RECLAIM_RESERVE if reclaim else RENEW_RESERVE
-        sent = self._transport.call(
+        response = self._transport.call(
             path,
             body,
             timeout=timeout,
@@ -307,11 +309,18 @@ class Lease:
             patient_until=min(now() + MAX_PATIENCE, self._deadline - reserve),
             urgent_from=self._deadline - URGENT_RESERVE if self._deadline else math.inf,
             tick=min(self._timer.limit, max(TICK, self._resend_after)) if self._deadline else TICK,
-        ).sent
+        )
+        self._set_interval(response.body, now() - began)
         if now() - began < self._resend_after / 2:  # otherwise it would add to an overload
             self._check_standby()
             self._transport.start_discovery(None if uses_gevent() else idle)
-        return sent
+        return response.sent
+
+    def _set_interval(self, response: Json, took: float) -> None:
+        """Renew early if the cluster asks for it. After a slow response, that could add to an overload."""
+        early, self._interval = response.get("renew_interval_ms", 0) / 1000, self._ttl / 4
+        if early and took <= early / 4:
+            self._interval = min(self._interval, max(early, self._ttl / 10))
 
     def _check_standby(self) -> None:
         if self._deadline and self._ttl <= MAX_STANDBY_TTL and not uses_gevent():
@@ -322,7 +331,7 @@ class Lease:
 
         This thread must not log, because a handler can block.
         """
-        due, reclaim, denials = sent + self._ttl / 4, False, 0
+        due, reclaim, denials = sent + self._interval, False, 0
 
         def check() -> None:
             gevent_threads.check()
@@ -358,7 +367,7 @@ class Lease:
                 with self._lock:
                     if self.remaining():  # a late response must not revive the lease
                         self._deadline, self._renew_error = sent + self._validity, None
-                due, reclaim, denials = sent + self._ttl / 4, False, 0
+                due, reclaim, denials = sent + self._interval, False, 0
         close_all(self._idle)
         self._standby.close()
 

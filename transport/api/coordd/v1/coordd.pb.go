@@ -412,6 +412,7 @@ type AcquireResponse struct {
 	AcquiredAtUnixMs int64                  `protobuf:"varint,6,opt,name=acquired_at_unix_ms,json=acquiredAtUnixMs,proto3" json:"acquired_at_unix_ms,omitempty"` // informational
 	Waited           bool                   `protobuf:"varint,7,opt,name=waited,proto3" json:"waited,omitempty"`                                                 // if set, renew the lease before using it
 	Proof            string                 `protobuf:"bytes,8,opt,name=proof,proto3" json:"proof,omitempty"`                                                    // secret, like the session; needed to reclaim and to write checkpoints
+	RenewIntervalMs  uint32                 `protobuf:"varint,9,opt,name=renew_interval_ms,json=renewIntervalMs,proto3" json:"renew_interval_ms,omitempty"`      // as in RenewResponse
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -500,6 +501,13 @@ func (x *AcquireResponse) GetProof() string {
 		return x.Proof
 	}
 	return ""
+}
+
+func (x *AcquireResponse) GetRenewIntervalMs() uint32 {
+	if x != nil {
+		return x.RenewIntervalMs
+	}
+	return 0
 }
 
 type WithdrawRequest struct {
@@ -659,9 +667,12 @@ func (x *RenewRequest) GetToken() uint64 {
 }
 
 type RenewResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// If not 0, the cluster has capacity for renewals this often, which leave more time for a takeover. A tenth of the
+	// TTL is always enough, and a quarter is always the limit.
+	RenewIntervalMs uint32 `protobuf:"varint,1,opt,name=renew_interval_ms,json=renewIntervalMs,proto3" json:"renew_interval_ms,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RenewResponse) Reset() {
@@ -692,6 +703,13 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
 	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *RenewResponse) GetRenewIntervalMs() uint32 {
+	if x != nil {
+		return x.RenewIntervalMs
+	}
+	return 0
 }
 
 type ReclaimRequest struct {
@@ -1984,6 +2002,7 @@ type Opened struct {
 	ReconnectTicket   string                 `protobuf:"bytes,9,opt,name=reconnect_ticket,json=reconnectTicket,proto3" json:"reconnect_ticket,omitempty"`       // if set, offer it as a further ALPN protocol, so that handshakes skip floods
 	ReconnectTimeMs   uint32                 `protobuf:"varint,10,opt,name=reconnect_time_ms,json=reconnectTimeMs,proto3" json:"reconnect_time_ms,omitempty"`   // how long the node's clients need to connect again; 0 if there are few
 	Shards            uint32                 `protobuf:"varint,11,opt,name=shards,proto3" json:"shards,omitempty"`                                              // in fallback mode, the number of shards; otherwise 0
+	RenewIntervalMs   uint32                 `protobuf:"varint,12,opt,name=renew_interval_ms,json=renewIntervalMs,proto3" json:"renew_interval_ms,omitempty"`   // as in RenewResponse
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -2091,6 +2110,13 @@ func (x *Opened) GetReconnectTimeMs() uint32 {
 func (x *Opened) GetShards() uint32 {
 	if x != nil {
 		return x.Shards
+	}
+	return 0
+}
+
+func (x *Opened) GetRenewIntervalMs() uint32 {
+	if x != nil {
+		return x.RenewIntervalMs
 	}
 	return 0
 }
@@ -2260,14 +2286,15 @@ func (*Call_Transfer) isCall_Call() {}
 func (*Call_Reclaim) isCall_Call() {}
 
 type Reply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	Status        *Status                `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`            // absent on success
-	Granted       *Granted               `protobuf:"bytes,3,opt,name=granted,proto3" json:"granted,omitempty"`          // for Acquire
-	Renewed       []*Status              `protobuf:"bytes,4,rep,name=renewed,proto3" json:"renewed,omitempty"`          // for Renew and Reclaim: one per lease, in request order
-	Transferred   bool                   `protobuf:"varint,5,opt,name=transferred,proto3" json:"transferred,omitempty"` // for Transfer; false if the lease was only released
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Id              uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Status          *Status                `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`                                             // absent on success
+	Granted         *Granted               `protobuf:"bytes,3,opt,name=granted,proto3" json:"granted,omitempty"`                                           // for Acquire
+	Renewed         []*Status              `protobuf:"bytes,4,rep,name=renewed,proto3" json:"renewed,omitempty"`                                           // for Renew and Reclaim: one per lease, in request order
+	Transferred     bool                   `protobuf:"varint,5,opt,name=transferred,proto3" json:"transferred,omitempty"`                                  // for Transfer; false if the lease was only released
+	RenewIntervalMs uint32                 `protobuf:"varint,6,opt,name=renew_interval_ms,json=renewIntervalMs,proto3" json:"renew_interval_ms,omitempty"` // for Renew; as in RenewResponse
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Reply) Reset() {
@@ -2333,6 +2360,13 @@ func (x *Reply) GetTransferred() bool {
 		return x.Transferred
 	}
 	return false
+}
+
+func (x *Reply) GetRenewIntervalMs() uint32 {
+	if x != nil {
+		return x.RenewIntervalMs
+	}
+	return 0
 }
 
 type Owner struct {
@@ -5930,7 +5964,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x05owner\x18\x06 \x01(\v2\x10.coordd.v1.OwnerR\x05owner\x12\x1e\n" +
 	"\n" +
 	"attributes\x18\a \x01(\fR\n" +
-	"attributes\"\xe3\x01\n" +
+	"attributes\"\x8f\x02\n" +
 	"\x0fAcquireResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x18\n" +
@@ -5939,7 +5973,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x06ttl_ms\x18\x05 \x01(\rR\x05ttlMs\x12-\n" +
 	"\x13acquired_at_unix_ms\x18\x06 \x01(\x03R\x10acquiredAtUnixMs\x12\x16\n" +
 	"\x06waited\x18\a \x01(\bR\x06waited\x12\x14\n" +
-	"\x05proof\x18\b \x01(\tR\x05proof\"Y\n" +
+	"\x05proof\x18\b \x01(\tR\x05proof\x12*\n" +
+	"\x11renew_interval_ms\x18\t \x01(\rR\x0frenewIntervalMs\"Y\n" +
 	"\x0fWithdrawRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x18\n" +
@@ -5948,8 +5983,9 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\fRenewRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x14\n" +
-	"\x05token\x18\x03 \x01(\x04R\x05token\"\x0f\n" +
-	"\rRenewResponse\"\x8e\x02\n" +
+	"\x05token\x18\x03 \x01(\x04R\x05token\";\n" +
+	"\rRenewResponse\x12*\n" +
+	"\x11renew_interval_ms\x18\x01 \x01(\rR\x0frenewIntervalMs\"\x8e\x02\n" +
 	"\x0eReclaimRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x14\n" +
@@ -6045,7 +6081,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04Open\x12\x18\n" +
 	"\asession\x18\x01 \x01(\fR\asession\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x16\n" +
-	"\x06domain\x18\x03 \x01(\tR\x06domain\"\xff\x02\n" +
+	"\x06domain\x18\x03 \x01(\tR\x06domain\"\xab\x03\n" +
 	"\x06Opened\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12&\n" +
@@ -6059,7 +6095,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x10reconnect_ticket\x18\t \x01(\tR\x0freconnectTicket\x12*\n" +
 	"\x11reconnect_time_ms\x18\n" +
 	" \x01(\rR\x0freconnectTimeMs\x12\x16\n" +
-	"\x06shards\x18\v \x01(\rR\x06shards\"\xdd\x02\n" +
+	"\x06shards\x18\v \x01(\rR\x06shards\x12*\n" +
+	"\x11renew_interval_ms\x18\f \x01(\rR\x0frenewIntervalMs\"\xdd\x02\n" +
 	"\x04Call\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12.\n" +
 	"\aacquire\x18\x02 \x01(\v2\x12.coordd.v1.AcquireH\x00R\aacquire\x121\n" +
@@ -6070,13 +6107,14 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\areclaim\x18\a \x01(\v2\x12.coordd.v1.ReclaimH\x00R\areclaim\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\b \x01(\rR\ttimeoutMsB\x06\n" +
-	"\x04call\"\xbf\x01\n" +
+	"\x04call\"\xeb\x01\n" +
 	"\x05Reply\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12)\n" +
 	"\x06status\x18\x02 \x01(\v2\x11.coordd.v1.StatusR\x06status\x12,\n" +
 	"\agranted\x18\x03 \x01(\v2\x12.coordd.v1.GrantedR\agranted\x12+\n" +
 	"\arenewed\x18\x04 \x03(\v2\x11.coordd.v1.StatusR\arenewed\x12 \n" +
-	"\vtransferred\x18\x05 \x01(\bR\vtransferred\"W\n" +
+	"\vtransferred\x18\x05 \x01(\bR\vtransferred\x12*\n" +
+	"\x11renew_interval_ms\x18\x06 \x01(\rR\x0frenewIntervalMs\"W\n" +
 	"\x05Owner\x12\x14\n" +
 	"\x05label\x18\x01 \x01(\tR\x05label\x12\x12\n" +
 	"\x04site\x18\x02 \x01(\tR\x04site\x12\x12\n" +
