@@ -38,8 +38,8 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 		}
 	}
 	if a := v.Authority.GetArbiter(); a.GetReachable() && a.RoundTripUs/1000 > maxRoundTripMs {
-		const cause = "the round trip to the arbiter is %dms, over the limit of %dms, so a failover may end leases"
-		add(fmt.Sprintf(cause, a.RoundTripUs/1000, maxRoundTripMs),
+		const cause = "the round trip to the arbiter from %s is %dms, over the limit of %dms, so a failover may end leases"
+		add(fmt.Sprintf(cause, v.Node, a.RoundTripUs/1000, maxRoundTripMs),
 			"run coordd arbiter check, and reduce the arbiter's load or distance")
 	} else if names := v.names(func(m member) bool {
 		return m.Reachable && !m.NoArbiter && m.ArbiterRoundTripUs/1000 > maxRoundTripMs

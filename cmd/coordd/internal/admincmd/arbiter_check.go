@@ -121,7 +121,7 @@ func (v *ReportView) addVotes(ctx context.Context, set *replicated.Store) bool {
 	if err != nil {
 		v.add("", check.Fail("majority", "%v", err))
 	} else {
-		v.add("", check.Pass("majority", "%d of %d stores vote", votes, members))
+		v.add("", check.Pass("majority", "%d of %d stores vote in a read", votes, members))
 	}
 	return err == nil
 }

@@ -180,7 +180,7 @@ func TestArbiterCheckOutput(t *testing.T) {
 		v := ReportView{Stores: []checkedStore{{name, "aws", 10, 900, 1200, 31000}}}
 		v.add(name, check.Pass("table", "arn:aws:dynamodb:eu-central-1:1:table/coordd"),
 			check.Warn("deletion protection", "off"), last)
-		v.add("", check.Pass("majority", "2 of 3 stores vote"))
+		v.add("", check.Pass("majority", "2 of 3 stores vote in a read"))
 		return v
 	}
 	for _, c := range []struct {
