@@ -42,6 +42,15 @@ def test_holds_and_releases(client: coordd.Client, cluster: Cluster, name: str) 
         assert not cluster.lease(name)["held"]
 
 
+def test_failed_release_continues_in_the_background(proxy: Proxy, cluster: Cluster, name: str) -> None:
+    proxy.rules["release"] = lambda *_: error(503, "NO_QUORUM")
+    with coordd.Client(proxy.url, timeout=1).lease(name, ttl=100):
+        pass
+    assert cluster.lease(name)["held"]
+    del proxy.rules["release"]
+    eventually(lambda: not cluster.lease(name)["held"])
+
+
 def test_renews_past_frozen_and_dead_members(proxy: Proxy, cluster: Cluster, name: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as frozen:  # never accepts
         urls = [DEAD, proxy.url, f"http://127.0.0.1:{frozen.getsockname()[1]}", cluster.url]

@@ -113,7 +113,7 @@ class Lease:
             raise LeaseLost(self._end_reason)
 
     def release(self) -> None:
-        """End the lease before its with block does. If the cluster is unreachable, it expires."""
+        """End the lease before its with block does. If the cluster is unreachable, a thread keeps trying for a TTL."""
         if os.getpid() != self._pid:
             return
         with self._lock:
@@ -134,7 +134,16 @@ class Lease:
             self._transport.call(path, body, timeout=timeout, resend_after=self._resend_after)
         except Error as err:
             if held and not isinstance(err, LeaseLost):
-                log.warning("cannot release lease %r, so it will expire: %s", self.name, err)
+                log.warning("cannot release lease %r, so it may have to expire: %s", self.name, err)
+            if held and isinstance(err, Unavailable):  # a takeover would give the lease a new TTL
+                with contextlib.suppress(RuntimeError):  # no more threads can start
+                    spawn(lambda: self._retry_release(body))
+
+    def _retry_release(self, body: Json) -> None:
+        with contextlib.suppress(Error, RuntimeError):  # the latter if the process exits under gevent
+            self._transport.call(
+                "/v1/release", body, timeout=self._ttl, resend_after=self._resend_after, check=gevent_threads.check
+            )
 
     def checkpoint(
         self, key: str = "checkpoint", *, confirm: Confirm | None = None, accept_loss: bool = False
@@ -318,9 +327,10 @@ class Lease:
 
     def _set_interval(self, response: Json, took: float) -> None:
         """Renew early if the cluster asks for it. After a slow response, that could add to an overload."""
-        early, self._interval = response.get("renew_interval_ms", 0) / 1000, self._ttl / 4
-        if early and took <= early / 4:
-            self._interval = min(self._interval, max(early, self._ttl / 10))
+        early_ms, interval = response.get("renew_interval_ms"), self._ttl / 4
+        if isinstance(early_ms, int) and early_ms > 0 and took <= early_ms / 1000 / 4:
+            interval = min(interval, max(early_ms / 1000, self._ttl / 10))
+        self._interval = interval
 
     def _check_standby(self) -> None:
         if self._deadline and self._ttl <= MAX_STANDBY_TTL and not uses_gevent():
