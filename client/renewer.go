@@ -45,12 +45,17 @@ func newRenewer(c *Client) *renewer {
 	return r
 }
 
+// currentInterval returns the time between renewals, which the cluster may have asked to shorten.
+func (l *Lease) currentInterval() time.Duration {
+	if early := time.Duration(l.sessions.renewInterval.Load()); early > 0 {
+		return min(l.renewInterval, max(early, l.req.TTL/10))
+	}
+	return l.renewInterval
+}
+
 // renewDelay returns the delay between sending a successful request and the next renewal.
 func (l *Lease) renewDelay() time.Duration {
-	d := l.renewInterval
-	if early := time.Duration(l.sessions.renewInterval.Load()); early > 0 {
-		d = min(d, max(early, l.req.TTL/10))
-	}
+	d := l.currentInterval()
 	return d - rand.N(d/10)
 }
 
@@ -90,7 +95,7 @@ func (r *renewer) popDue(now clock.Instant) map[*sessionKeeper][]*Lease {
 	cutoff, batches := now, map[*sessionKeeper][]*Lease{}
 	for t := r.due.popDue(cutoff); t != nil; t = r.due.popDue(cutoff) {
 		if len(batches) == 0 {
-			cutoff = now.Add(t.lease.renewInterval / 4)
+			cutoff = now.Add(t.lease.currentInterval() / 4)
 		}
 		batches[t.lease.sessions] = append(batches[t.lease.sessions], t.lease)
 	}

@@ -355,7 +355,7 @@ func (k *sessionKeeper) onTimeout(s leases.Session, after time.Duration) {
 }
 
 func timeoutError(after time.Duration) error {
-	return fmt.Errorf("%w: no response within %v", leases.ErrUnknownOutcome, after)
+	return fmt.Errorf("%w: no response within %v", leases.ErrUnknownOutcome, after.Round(time.Millisecond))
 }
 
 // discard closes s, so that the next request opens a new session.

@@ -9,6 +9,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/lessor"
 	"github.com/coordd/coordd/tokens"
@@ -55,20 +56,38 @@ func (b *localBackend) Open(
 
 func (b *localBackend) info() leases.Info {
 	root, _ := b.driver.root()
-	return leases.Info{
+	info := leases.Info{
 		Cluster: b.local.identity().Cluster, Node: b.cfg.Name, MaxClockDrift: leases.MaxClockDrift,
 		MaxTTL:          b.cfg.MaxTTL,
-		ElectionTimeout: b.cfg.ElectionTimeout, AuthorityLease: root.Params.Lease(), RenewInterval: b.renewInterval(),
+		ElectionTimeout: b.cfg.ElectionTimeout, AuthorityLease: root.Params.Lease(),
 	}
+	if b.renewsEarly() { // an embedded client's renewals cost almost nothing, so the load does not matter
+		info.RenewInterval = timing.MinEarlyRenewInterval
+	}
+	return info
 }
 
-// renewInterval returns the current leases.Info.RenewInterval. In fallback mode, each renewal costs a write.
+// renewsEarly reports whether a renewal costs no write, and may be followed by a takeover (V31).
+func (b *localBackend) renewsEarly() bool {
+	root, _ := b.driver.root()
+	return root.Mode == authority.Raft && b.cfg.hooks.Rules.On(rules.EarlyRenewal)
+}
+
+// leasesPerRequest is how many leases in a batch cost as much CPU to renew as a request does.
+const leasesPerRequest = 32
+
+// renewInterval returns the current leases.Info.RenewInterval for remote clients.
 func (b *localBackend) renewInterval() time.Duration {
-	if root, _ := b.driver.root(); root.Mode != authority.Raft || !b.cfg.hooks.Rules.On(rules.EarlyRenewal) {
+	if !b.renewsEarly() {
 		return 0
 	}
+	var requests int
+	b.fsm.View(func(t *table.Table) { requests = t.Len() })
 	clients, limit := b.gate.Clients.Cluster()
-	return timing.EarlyRenewInterval(clients, cmp.Or(limit, ClientsPerCPU))
+	if b.cfg.TLS != nil { // otherwise clients are not counted, and each lease may have its own
+		requests = min(requests, clients+requests/leasesPerRequest)
+	}
+	return timing.EarlyRenewInterval(requests, cmp.Or(limit, ClientsPerCPU))
 }
 
 // reader responds to reads of some names.

@@ -88,3 +88,26 @@ func TestRenewalsAreEarlyOnlyWhileTheyAreCheap(t *testing.T) {
 		expect("with many clients", h, usual)
 	})
 }
+
+func TestLeasesLimitEarlyRenewals(t *testing.T) {
+	const limit = 40
+	for policy, enough := range map[string]int{"": limit / 4, twoRules: 32 * limit / 4} { // without and with TLS
+		cfg := TwoSites()
+		cfg.EarlyRenewals, cfg.Policy, cfg.Configure = true, policy, func(c *node.Config) { c.MaxClients = limit }
+		bubble.Test(t, func(t *testing.T) {
+			c := New(t, cfg)
+			for n, want := range []bool{true, false} {
+				k := c.Client(fmt.Sprint("holder", n), ClientConfig{})
+				for i := range enough / 2 {
+					if _, err := k.Acquire(t.Context(), fmt.Sprint("jobs/", n, "/", i)); err != nil {
+						t.Fatal(err)
+					}
+				}
+				time.Sleep(leases.DefaultTTL / 2)
+				if info, err := k.Info(t.Context()); err != nil || info.RenewInterval > 0 != want {
+					t.Errorf("%d of %d leases: got %v, %v", (n+1)*enough/2, enough, info.RenewInterval, err)
+				}
+			}
+		})
+	}
+}

@@ -16,14 +16,18 @@ const Headroom = 2 * time.Second
 // RenewInterval returns the longest time from sending a successful request to the next renewal.
 func RenewInterval(ttl time.Duration) time.Duration { return ttl / 4 }
 
-// EarlyRenewInterval returns how often a cluster in Raft mode asks holders to renew, or 0 if it has too many clients.
-// A takeover then finds up to 3 s more of each lease left, which covers a second fault (V31). Headroom does not
-// count on it. The renewals never exceed a quarter of those that limit clients cause at the default TTL.
-func EarlyRenewInterval(clients, limit int) time.Duration {
-	if 4*clients >= limit {
+// MinEarlyRenewInterval leaves 3 s more of a default lease for a takeover, which covers a second fault (V31).
+// Headroom does not count on it.
+const MinEarlyRenewInterval = leases.DefaultTTL / 10
+
+// EarlyRenewInterval returns how often a cluster in Raft mode asks holders to renew, or 0 for the usual interval.
+// Renewing every lease once takes the given requests. Their rate stays below a quarter of what limit clients cause
+// at the default TTL.
+func EarlyRenewInterval(requests, limit int) time.Duration {
+	if 4*requests >= limit {
 		return 0
 	}
-	return max(leases.DefaultTTL/10, leases.DefaultTTL*time.Duration(clients)/time.Duration(limit))
+	return max(MinEarlyRenewInterval, leases.DefaultTTL*time.Duration(requests)/time.Duration(limit))
 }
 
 // KillAfter returns the default time from SIGTERM to SIGKILL in coordd run.
