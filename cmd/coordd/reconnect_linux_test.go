@@ -194,6 +194,9 @@ func testManyClients(t *testing.T, clients int, start func(*deployment, int) hol
 	d.startAll()
 	h := start(d, clients)
 	leader, _ := d.waitLeader("all clients hold a lease")
+	if clients <= 100 { // these start together, and no fault causes the dials for their first standbys
+		<-time.After(3 * time.Second)
+	}
 	h.begin()
 	fault(d, leader)
 	got := h.observe()
