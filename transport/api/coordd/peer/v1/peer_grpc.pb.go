@@ -10,7 +10,6 @@ package peerv1
 
 import (
 	context "context"
-
 	grpc "google.golang.org/grpc"
 	codes "google.golang.org/grpc/codes"
 	status "google.golang.org/grpc/status"
@@ -245,43 +244,33 @@ type UnimplementedPeerServer struct{}
 func (UnimplementedPeerServer) Hello(context.Context, *HelloRequest) (*HelloResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Hello not implemented")
 }
-
 func (UnimplementedPeerServer) Join(context.Context, *JoinRequest) (*JoinResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Join not implemented")
 }
-
 func (UnimplementedPeerServer) Confirm(context.Context, *ConfirmRequest) (*ConfirmResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Confirm not implemented")
 }
-
 func (UnimplementedPeerServer) Promise(context.Context, *PromiseRequest) (*PromiseResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Promise not implemented")
 }
-
 func (UnimplementedPeerServer) Survey(*SurveyRequest, grpc.ServerStreamingServer[SurveyResponse]) error {
 	return status.Error(codes.Unimplemented, "method Survey not implemented")
 }
-
 func (UnimplementedPeerServer) ForwardRenewals(context.Context, *ForwardRenewalsRequest) (*ForwardRenewalsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ForwardRenewals not implemented")
 }
-
 func (UnimplementedPeerServer) Delegate(context.Context, *DelegateRequest) (*DelegateResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Delegate not implemented")
 }
-
 func (UnimplementedPeerServer) TakeDomain(grpc.ClientStreamingServer[TakeDomainRequest, TakeDomainResponse]) error {
 	return status.Error(codes.Unimplemented, "method TakeDomain not implemented")
 }
-
 func (UnimplementedPeerServer) Admin(context.Context, *AdminRequest) (*AdminResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Admin not implemented")
 }
-
 func (UnimplementedPeerServer) Floors(context.Context, *FloorsRequest) (*FloorsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Floors not implemented")
 }
-
 func (UnimplementedPeerServer) Stream(grpc.BidiStreamingServer[StreamFrame, StreamFrame]) error {
 	return status.Error(codes.Unimplemented, "method Stream not implemented")
 }
