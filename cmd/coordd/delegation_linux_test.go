@@ -46,7 +46,7 @@ func TestDelegatedJobSurvivesPlannedRestart(t *testing.T) {
 	// Until that member has applied the handover, it forwards to the old delegate and returns 503.
 	leaseAt(t, other, "@jobs/http")
 	grant := mustAcquire(t, other, fields{"name": "@jobs/http", "ttl_ms": 20_000})
-	post(t, other+"/v1/renew", holderFields(grant)).ok()
+	post(t, other+"/v1/renew", holderFields(grant)).renewed()
 	post(t, other+"/v1/release", holderFields(grant)).ok()
 	held := leaseJSON[leasecmd.AcquiredView](s, "acquire", "@jobs/http")
 	for _, verb := range []string{"renew", "release"} {

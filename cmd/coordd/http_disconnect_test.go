@@ -394,7 +394,7 @@ func (h *disconnects) afterResponse(t *testing.T) {
 			if l := leaseAt(t, h.urls[0], name); !l.Held || l.Token != g.Token {
 				t.Errorf("%s, at member %d: got %v, want it held under %d", source, i, l, g.Token)
 			}
-			post(t, h.urls[0]+"/v1/renew", holderFields(g)).ok()
+			post(t, h.urls[0]+"/v1/renew", holderFields(g)).renewed()
 			post(t, h.urls[0]+"/v1/release", holderFields(g)).ok()
 		}
 	}

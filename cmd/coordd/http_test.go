@@ -98,8 +98,19 @@ func (a response) into(m proto.Message) {
 // ok checks for an empty successful response.
 func (a response) ok() {
 	a.t.Helper()
-	if a.status != 200 || a.body != "{}" {
-		a.t.Fatalf("got %d %s, want 200 {}", a.status, a.body)
+	a.succeeded("{}")
+}
+
+// renewed checks for a successful renewal in a cluster without an arbiter, which asks for no early ones.
+func (a response) renewed() {
+	a.t.Helper()
+	a.succeeded(`{"renew_interval_ms":0}`)
+}
+
+func (a response) succeeded(body string) {
+	a.t.Helper()
+	if a.status != 200 || a.body != body {
+		a.t.Fatalf("got %d %s, want 200 %s", a.status, a.body, body)
 	}
 }
 
@@ -325,7 +336,7 @@ func testHTTPAnyMember(t *testing.T, urls []string) {
 				t.Errorf("%s at %s: got %v, want token %d", what, url, l, g.Token)
 			}
 		}
-		post(t, url+"/v1/renew", holderFields(g)).ok()
+		post(t, url+"/v1/renew", holderFields(g)).renewed()
 	}
 	attempt := leases.NewID()
 	waiter := leases.WaiterID(attempt, attempt).String()
@@ -556,7 +567,7 @@ func countedWork(t *testing.T, urls []string) map[string]float64 {
 	url := func(i int) string { return urls[i%len(urls)] }
 	for i := range 9 { // released
 		g := mustAcquire(t, url(i), fields{"name": fmt.Sprint("counted/", i)})
-		post(t, url(i+1)+"/v1/renew", holderFields(g)).ok()
+		post(t, url(i+1)+"/v1/renew", holderFields(g)).renewed()
 		post(t, url(i+2)+"/v1/release", holderFields(g)).ok()
 		post(t, url(i)+"/v1/renew", holderFields(g)).wantError(404, "NOT_HELD")
 	}
