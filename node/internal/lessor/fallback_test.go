@@ -190,6 +190,24 @@ func TestReleaseWakesWaiterOnAnotherNode(t *testing.T) {
 	})
 }
 
+func TestShortWaitDoesNotTrustAStaleCache(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := newFallbackCluster(t, 2, true)
+		holder, waiter := openSession(t, f.nodes[0]), openSession(t, f.nodes[1])
+		held := mustAcquire(t, holder, newRequest(0))
+		if _, err := waiter.Acquire(t.Context(), newRequest(opDelay)); !errors.Is(err, leases.ErrHeld) {
+			t.Fatalf("before the release: got %v, want ErrHeld", err)
+		}
+		if err := holder.Release(t.Context(), held); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := waiter.Acquire(t.Context(), newRequest(opDelay)); !errors.Is(err, leases.ErrUnavailable) {
+			t.Errorf("after the release: got %v, want ErrUnavailable", err)
+		}
+		mustAcquire(t, waiter, newRequest(opDelay))
+	})
+}
+
 // Each node has its own queue, so a name must be free in the shard between two local holders.
 func TestBusyNameReachesAnotherNode(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
