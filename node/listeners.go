@@ -214,7 +214,7 @@ func (ls *listeners) listen(ctx context.Context) error {
 		AddressOf:     ls.local.addressOf,
 		Members:       ls.reporter.memberAddresses,
 		Recovery:      ls.router.recovery,
-		RenewInterval: ls.backend.renewInterval,
+		RenewInterval: ls.backend.renewals.remoteInterval,
 		Limits:        server.Limits{Sessions: ls.gate.Total},
 	}
 	if ls.cfg.TLS != nil {
@@ -285,7 +285,7 @@ func (ls *listeners) listenHTTP(ctx context.Context) (err error) {
 	}
 	ls.service = server.NewService(server.ServiceConfig{
 		Backend: server.Queued(ls.router, ls.router.recovery), TryRenew: ls.router.tryRenew,
-		Status: ls.reporter.statusAnywhere, RenewInterval: ls.backend.renewInterval, Log: ls.log,
+		Status: ls.reporter.statusAnywhere, RenewInterval: ls.backend.renewals.remoteInterval, Log: ls.log,
 	})
 	config := gateway.Config{
 		Cluster: ls.service, Checkpoints: ls.service.Checkpoints(ls.syncer.Checkpoints()),

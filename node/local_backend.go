@@ -3,13 +3,8 @@ package node
 import (
 	"cmp"
 	"context"
-	"time"
 
-	"github.com/coordd/coordd/internal/protocol/authority"
-	"github.com/coordd/coordd/internal/protocol/rules"
-	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/lessor"
 	"github.com/coordd/coordd/tokens"
@@ -19,11 +14,12 @@ import (
 // localBackend serves requests from this node's lessors. It never forwards them.
 type localBackend struct {
 	*env
-	local   *localMember
-	driver  *authorityDriver
-	lessors *lessorManager
-	watches *watchMonitor
-	domains *domains.Manager
+	local    *localMember
+	driver   *authorityDriver
+	lessors  *lessorManager
+	watches  *watchMonitor
+	domains  *domains.Manager
+	renewals *renewalAdvisor
 }
 
 // Open implements leases.Backend.
@@ -39,7 +35,7 @@ func (b *localBackend) Open(
 		if err != nil {
 			return nil, err
 		}
-		return le.Open(session, b.info(), on, quota)
+		return le.Open(session, b.info(""), on, quota)
 	}
 	if err := leases.ValidateDomain(domain); err != nil {
 		return nil, err
@@ -48,46 +44,21 @@ func (b *localBackend) Open(
 	if err != nil {
 		return nil, err
 	}
-	info := b.info()
-	info.MaxTTL = b.cfg.MaxDelegatedTTL
-	info.AuthorityLease, info.RenewInterval = 0, 0 // takeovers do not affect its leases
-	return d.Lessor.Open(session, info, on, quota)
+	return d.Lessor.Open(session, b.info(domain), on, quota)
 }
 
-func (b *localBackend) info() leases.Info {
-	root, _ := b.driver.root()
+// info describes a session in a domain, or outside domains if that is empty.
+func (b *localBackend) info(domain string) leases.Info {
 	info := leases.Info{
 		Cluster: b.local.identity().Cluster, Node: b.cfg.Name, MaxClockDrift: leases.MaxClockDrift,
-		MaxTTL:          b.cfg.MaxTTL,
-		ElectionTimeout: b.cfg.ElectionTimeout, AuthorityLease: root.Params.Lease(),
+		MaxTTL: b.cfg.MaxDelegatedTTL, ElectionTimeout: b.cfg.ElectionTimeout,
+		RenewInterval: b.renewals.embeddedInterval(domain),
 	}
-	if b.renewsEarly() { // an embedded client's renewals cost almost nothing, so the load does not matter
-		info.RenewInterval = timing.MinEarlyRenewInterval
+	if domain == "" { // takeovers do not affect delegated leases
+		root, _ := b.driver.root()
+		info.MaxTTL, info.AuthorityLease = b.cfg.MaxTTL, root.Params.Lease()
 	}
 	return info
-}
-
-// renewsEarly reports whether a renewal costs no write, and may be followed by a takeover (V31).
-func (b *localBackend) renewsEarly() bool {
-	root, _ := b.driver.root()
-	return root.Mode == authority.Raft && b.cfg.hooks.Rules.On(rules.EarlyRenewal)
-}
-
-// leasesPerRequest is how many leases in a batch cost as much CPU to renew as a request does.
-const leasesPerRequest = 32
-
-// renewInterval returns the current leases.Info.RenewInterval for remote clients.
-func (b *localBackend) renewInterval() time.Duration {
-	if !b.renewsEarly() {
-		return 0
-	}
-	var requests int
-	b.fsm.View(func(t *table.Table) { requests = t.Len() })
-	clients, limit := b.gate.Clients.Cluster()
-	if b.cfg.TLS != nil { // otherwise clients are not counted, and each lease may have its own
-		requests = min(requests, clients+requests/leasesPerRequest)
-	}
-	return timing.EarlyRenewInterval(requests, cmp.Or(limit, ClientsPerCPU))
 }
 
 // reader responds to reads of some names.

@@ -113,6 +113,7 @@ func (p *parts) connect(e *env) {
 	*p.quorum = quorumChecker{env: e, dir: p.dir, local: p.local}
 	*p.backend = localBackend{
 		env: e, local: p.local, driver: p.driver, lessors: p.lessors, watches: p.watches, domains: p.domains,
+		renewals: &renewalAdvisor{env: e, driver: p.driver},
 	}
 	*p.router = router{env: e, dir: p.dir, lessors: p.lessors, backend: p.backend}
 	*p.watches = watchMonitor{env: e, dir: p.dir, local: p.local, lessors: p.lessors}

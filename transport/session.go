@@ -41,7 +41,7 @@ type session struct {
 	balanced bool        // it leads through a load balancer
 	settled  atomic.Bool // it has renewed or reclaimed a lease within promptRenewal
 
-	renewInterval atomic.Pointer[time.Duration] // from the latest renewal, or nil
+	renewInterval atomic.Uint32 // in milliseconds, from the latest response that had one
 
 	// Only receive uses these.
 	delivering []*call // buffer for deliver
@@ -129,6 +129,7 @@ func (c *Conn) openFor(
 		cancel(nil)
 		return nil, err
 	}
+	s.renewInterval.Store(opened.RenewIntervalMs)
 	c.learnMembers(opened.Members)
 	if opened.ReconnectTicket != "" || c.isNew() {
 		s.ticket = &opened.ReconnectTicket
@@ -183,9 +184,7 @@ func (l *link) openError(ctx context.Context, err error) error {
 // Info implements leases.Session.
 func (s *session) Info() leases.Info {
 	info := s.info
-	if latest := s.renewInterval.Load(); latest != nil {
-		info.RenewInterval = *latest
-	}
+	info.RenewInterval = wire.FromMillis(s.renewInterval.Load())
 	if info.ReconnectTime == 0 || !s.balanced || !s.settled.Load() {
 		return info
 	}
@@ -371,7 +370,7 @@ func (s *session) doBatch(ctx context.Context, msgs []*coorddv1.Call) ([]error, 
 				Reason: fmt.Sprintf("node %s returned %d results for %d leases", s.info.Node, len(r.Renewed), want),
 			}
 		}
-		s.renewInterval.Store(new(time.Duration(r.RenewIntervalMs) * time.Millisecond))
+		s.renewInterval.Store(r.RenewIntervalMs)
 		for _, st := range r.Renewed {
 			each = append(each, wire.FromStatus(st))
 		}

@@ -216,9 +216,9 @@ func TestStoreProblems(t *testing.T) {
 		{down("table!", "refused", false), "n1 cannot use the arbiter (stores): refused", "coordd arbiter check"},
 		{
 			down("table!", "refused", true),
-			"n1, n2, n3, n4 cannot use the arbiter (stores), so run --once is stopped", "restart no member",
+			"n1, n2, n3, n4 cannot use the arbiter (stores), so run --once is stopped",
+			"coordd arbiter check on the member's machine, and restart no member",
 		},
-		{down("table!", "refused", true), "run --once is stopped", "coordd arbiter check"},
 		{down("table! blob! pg", "no majority (a; b)", false), "no majority (a; b)", "coordd arbiter check"},
 		{down("table!", arbiter.ErrNoStore.Error(), false), "does not exist", "coordd arbiter init"},
 		{blocked, "run --once starts no key", "coordd arbiter accept-lost-runs"},

@@ -414,7 +414,7 @@ func (ss *serverStream) renew(call *coorddv1.Call, r *coorddv1.Reply) {
 	}
 	results, err := permitted(ss.caller, ref, func(l leases.Ref) string { return l.Name },
 		func(batch []leases.Ref) ([]error, error) { return ss.session.Renew(ctx, batch) })
-	r.RenewIntervalMs = ss.renewInterval(ss.domain)
+	r.RenewIntervalMs = ss.renewIntervalMs(ss.domain)
 	setResults(r, len(ref), results, err)
 }
 

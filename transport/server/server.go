@@ -56,7 +56,7 @@ type Config struct {
 	Cluster       leases.Backend
 	Members       func() (all, standbys []string)
 	Recovery      func() Recovery
-	RenewInterval func() time.Duration
+	RenewInterval func(domain string) time.Duration
 	// Status serves the Status call. The request is already validated.
 	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
 	Peer   peerv1.PeerServer

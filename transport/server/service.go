@@ -44,8 +44,9 @@ type ServiceConfig struct {
 	// TryRenew may renew a lease for a unary call, at less cost than a session of Backend. Unless it
 	// has decided the call, its error is ignored and a session follows. It may be nil.
 	TryRenew func(ctx context.Context, session leases.ID, held leases.Ref) (decided bool, err error)
-	// RenewInterval returns the current leases.Info.RenewInterval for names outside domains. It may be nil.
-	RenewInterval func() time.Duration
+	// RenewInterval returns the current leases.Info.RenewInterval for a domain, or for other names if that is empty.
+	// It is called for every renewal, and may be nil.
+	RenewInterval func(domain string) time.Duration
 	Limits        Limits
 	Log           *slog.Logger // nil: silent
 }
@@ -54,13 +55,13 @@ type ServiceConfig struct {
 // It is safe for concurrent use.
 type Service struct {
 	coorddv1.UnimplementedCoorddServer
-	backend  leases.Backend
-	cluster  leases.Backend
-	status   func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
-	members  func() (all, standbys []string)
-	tryRenew func(context.Context, leases.ID, leases.Ref) (bool, error)
-	interval func() time.Duration
-	log      *slog.Logger
+	backend       leases.Backend
+	cluster       leases.Backend
+	status        func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
+	members       func() (all, standbys []string)
+	tryRenew      func(context.Context, leases.ID, leases.Ref) (bool, error)
+	renewInterval func(domain string) time.Duration
+	log           *slog.Logger
 
 	maxAcquires int // per session stream
 	maxSessions int
@@ -87,25 +88,24 @@ func NewService(cfg ServiceConfig) *Service {
 	}
 	s := &Service{
 		backend: cfg.Backend, cluster: cfg.Cluster, status: cfg.Status, members: cfg.Members, log: cfg.Log,
-		tryRenew:    cfg.TryRenew,
-		interval:    cfg.RenewInterval,
-		maxAcquires: cmp.Or(cfg.Limits.SessionAcquires, 131072),
-		maxSessions: cmp.Or(cfg.Limits.Sessions, 65536),
-		acquires:    make(chan struct{}, cmp.Or(cfg.Limits.UnaryAcquires, 16384)),
-		watches:     make(chan struct{}, cmp.Or(cfg.Limits.Watches, 1024)),
-		opens:       newOpenQueue(cfg.Recovery),
+		tryRenew:      cfg.TryRenew,
+		renewInterval: cfg.RenewInterval,
+		maxAcquires:   cmp.Or(cfg.Limits.SessionAcquires, 131072),
+		maxSessions:   cmp.Or(cfg.Limits.Sessions, 65536),
+		acquires:      make(chan struct{}, cmp.Or(cfg.Limits.UnaryAcquires, 16384)),
+		watches:       make(chan struct{}, cmp.Or(cfg.Limits.Watches, 1024)),
+		opens:         newOpenQueue(cfg.Recovery),
 	}
 	s.closing, s.beginClose = context.WithCancel(context.Background())
 	return s
 }
 
-// renewInterval returns what responses about a domain ask of holders, in milliseconds. A takeover does not affect
-// delegated leases.
-func (s *Service) renewInterval(domain string) uint32 {
-	if s.interval == nil || domain != "" {
+// renewIntervalMs returns what responses about a domain ask of holders.
+func (s *Service) renewIntervalMs(domain string) uint32 {
+	if s.renewInterval == nil {
 		return 0
 	}
-	return wire.MillisUp(s.interval())
+	return wire.MillisUp(s.renewInterval(domain))
 }
 
 // Close ends sessions, watches and queued acquires immediately, and other calls after a second. New

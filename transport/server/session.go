@@ -205,7 +205,7 @@ func (ss *serverStream) run() error {
 	info := ss.session.Info() // the leader's, if the session is forwarded
 	info.ReconnectTime = max(info.ReconnectTime, mux.ReconnectTime(localAddr(ss.ctx)))
 	opened := wire.ToOpened(info)
-	opened.RenewIntervalMs = ss.renewInterval(ss.domain)
+	opened.RenewIntervalMs = ss.renewIntervalMs(ss.domain)
 	ticketReplaced := mux.TicketsReplaced(localAddr(ss.ctx))
 	opened.ReconnectTicket = TicketFor(ss.ctx, localAddr(ss.ctx))
 	if ss.members != nil {

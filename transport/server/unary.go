@@ -62,7 +62,7 @@ func (s *Service) Renew(ctx context.Context, r *coorddv1.RenewRequest) (*coorddv
 	if err == nil {
 		_ = mux.CountClient(callOf(ctx).local, false) // a holder is never refused
 	}
-	return respond(&coorddv1.RenewResponse{RenewIntervalMs: s.renewInterval(leases.DomainOf(r.Name))}, err)
+	return respond(&coorddv1.RenewResponse{RenewIntervalMs: s.renewIntervalMs(leases.DomainOf(r.Name))}, err)
 }
 
 func (s *Service) renew(ctx context.Context, session leases.ID, ref leases.Ref) error {

@@ -34,7 +34,7 @@ func (s *Service) Acquire(ctx context.Context, r *coorddv1.AcquireRequest) (*coo
 		g, err = s.acquireOrUndo(ctx, a)
 	}
 	resp := toAcquireResponse(a, g)
-	resp.RenewIntervalMs = s.renewInterval(leases.DomainOf(r.Name))
+	resp.RenewIntervalMs = s.renewIntervalMs(leases.DomainOf(r.Name))
 	return respond(resp, err)
 }
 

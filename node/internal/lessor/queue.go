@@ -211,20 +211,19 @@ func (le *Lessor) startWaitTimer(c *pendingAcquire) {
 			go le.repeatGrant(c, l)
 			return
 		}
-		_, shared := le.replicator.(*fallbackReplicator)
 		switch {
 		case le.find(c.Name) != nil:
 		case c.failure != nil:
 			err = c.failure
-		case shared && le.queues[c.Name] == nil && errors.Is(err, leases.ErrHeld):
+		case le.queues[c.Name] == nil && errors.Is(err, leases.ErrHeld):
 			err = errFreeTooLate
 		}
 		c.reply(leases.Grant{}, err)
 	})
 }
 
-// errFreeTooLate ends a wait for a name that may have been free throughout. In fallback mode, a waiter can queue
-// behind a stale cache, or behind the turn of a waiter that has left.
+// errFreeTooLate ends a wait for a name that has no holder to report. In fallback mode, it may have been free
+// throughout: a waiter can queue behind a stale cache, or behind the turn of a waiter that has left.
 var errFreeTooLate = &leases.UnavailableError{Reason: "the name is free, but the wait ended before it was granted"}
 
 // cancelWait removes a request from its queue and reports whether it was queued. It also keeps an

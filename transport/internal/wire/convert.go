@@ -57,7 +57,7 @@ func (m *AcquireCall) Set(c leases.AcquireRequest) error {
 	}
 	if c.Wait != leases.Forever {
 		if a.WaitMs = MillisUp(c.Wait); a.WaitMs == waitForever {
-			return leases.Invalidf("wait", c.Wait.String(), "0 to %v, or forever", fromMillis(waitForever-1))
+			return leases.Invalidf("wait", c.Wait.String(), "0 to %v, or forever", FromMillis(waitForever-1))
 		}
 	}
 	return nil
@@ -107,7 +107,7 @@ func FromAcquire(a *coorddv1.Acquire) (leases.AcquireRequest, error) {
 		return leases.AcquireRequest{}, err
 	}
 	c := leases.AcquireRequest{
-		Name: a.Name, Attempt: attempt, TTL: fromMillis(a.TtlMs), Wait: fromMillis(a.WaitMs),
+		Name: a.Name, Attempt: attempt, TTL: FromMillis(a.TtlMs), Wait: FromMillis(a.WaitMs),
 		Owner: fromOwner(a.Owner), Attributes: a.Attributes,
 	}
 	if a.WaitMs == waitForever {
@@ -237,9 +237,9 @@ func FromOpened(o *coorddv1.Opened) (leases.Info, error) {
 		return leases.Info{}, leases.Invalidf("max_clock_drift", o.MaxClockDrift, "from 0 to 0.5")
 	}
 	return leases.Info{
-		Cluster: cluster, Node: o.Node, MaxClockDrift: o.MaxClockDrift, MaxTTL: fromMillis(o.MaxTtlMs),
-		ElectionTimeout: fromMillis(o.ElectionTimeoutMs), AuthorityLease: fromMillis(o.AuthorityLeaseMs),
-		ReconnectTime: fromMillis(o.ReconnectTimeMs), Shards: o.Shards, RenewInterval: fromMillis(o.RenewIntervalMs),
+		Cluster: cluster, Node: o.Node, MaxClockDrift: o.MaxClockDrift, MaxTTL: FromMillis(o.MaxTtlMs),
+		ElectionTimeout: FromMillis(o.ElectionTimeoutMs), AuthorityLease: FromMillis(o.AuthorityLeaseMs),
+		ReconnectTime: FromMillis(o.ReconnectTimeMs), Shards: o.Shards, RenewInterval: FromMillis(o.RenewIntervalMs),
 	}, nil
 }
 
@@ -313,7 +313,8 @@ func MillisUp(d time.Duration) uint32 {
 	return uint32(min((uint64(d)+uint64(time.Millisecond)-1)/uint64(time.Millisecond), math.MaxUint32))
 }
 
-func fromMillis(ms uint32) time.Duration { return time.Duration(ms) * time.Millisecond }
+// FromMillis converts a field in milliseconds.
+func FromMillis(ms uint32) time.Duration { return time.Duration(ms) * time.Millisecond }
 
 // Truncate returns s as at most n bytes of valid UTF-8, which protobuf strings require.
 func Truncate(s string, n int) string {

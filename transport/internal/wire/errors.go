@@ -287,7 +287,7 @@ func decodeDetails(s *coorddv1.Status) error {
 	case *coorddv1.HeldBy:
 		return &leases.HeldError{
 			Name: d.Name, Holder: fromOwner(d.Owner), Since: fromUnixMillis(d.SinceUnixMs),
-			MaxRemaining: fromMillis(d.MaxRemainingMs), Waiters: int(d.Waiters),
+			MaxRemaining: FromMillis(d.MaxRemainingMs), Waiters: int(d.Waiters),
 		}
 	case *coorddv1.NotHeld:
 		return &leases.NotHeldError{
@@ -307,7 +307,7 @@ func decodeDetails(s *coorddv1.Status) error {
 	case *coorddv1.Exhausted:
 		return &leases.ExhaustedError{Resource: d.Resource, Limit: d.Limit, Flag: d.Flag}
 	case *coorddv1.Grace:
-		return &leases.GraceError{Epoch: d.Epoch, Remaining: fromMillis(d.GraceRemainingMs)}
+		return &leases.GraceError{Epoch: d.Epoch, Remaining: FromMillis(d.GraceRemainingMs)}
 	case *coorddv1.Missed:
 		return &leases.MissedError{
 			From: fromPosition(d.From), Oldest: fromPosition(d.Oldest), Newest: fromPosition(d.Newest),
@@ -326,7 +326,7 @@ func decodeDetails(s *coorddv1.Status) error {
 	case *coorddv1.Behind:
 		return &peers.BehindError{Missing: d.Missing}
 	case *coorddv1.Ceiling:
-		return &leases.CeilingError{TTL: fromMillis(d.TtlMs), Ceiling: fromMillis(d.CeilingMs), Fallback: d.Fallback}
+		return &leases.CeilingError{TTL: FromMillis(d.TtlMs), Ceiling: FromMillis(d.CeilingMs), Fallback: d.Fallback}
 	case nil:
 		if s.Cause != "" {
 			return leases.Cause(Truncate(s.Cause, MaxDetail))

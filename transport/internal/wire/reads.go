@@ -36,7 +36,7 @@ func FromLeaseStatus(l *coorddv1.LeaseStatus) (leases.State, error) {
 	}
 	if s.Held {
 		s.Token, s.Owner, s.Attributes, s.Broken = tokens.Token(l.Token), fromOwner(l.Owner), l.Attributes, l.Broken
-		s.TTL, s.MaxRemaining, s.AcquiredAt = fromMillis(l.TtlMs), fromMillis(l.MaxRemainingMs),
+		s.TTL, s.MaxRemaining, s.AcquiredAt = FromMillis(l.TtlMs), FromMillis(l.MaxRemainingMs),
 			fromUnixMillis(l.AcquiredAtUnixMs)
 		if err := (leases.Ref{Name: s.Name, Token: s.Token}).Validate(); err != nil {
 			return leases.State{}, BadResponse(err)
@@ -141,7 +141,7 @@ func fromChange(c *coorddv1.Change) (leases.Change, error) {
 	return leases.Change{
 		Revision: c.Revision, Kind: leases.ChangeKind(c.Kind), Name: c.Name, Token: tokens.Token(c.Token),
 		Next: tokens.Token(c.NextToken), Free: c.Free,
-		Owner: fromOwner(c.Owner), TTL: fromMillis(c.TtlMs), Attributes: c.Attributes,
+		Owner: fromOwner(c.Owner), TTL: FromMillis(c.TtlMs), Attributes: c.Attributes,
 		AcquiredAt: fromUnixMillis(c.AcquiredAtUnixMs),
 	}, nil
 }

@@ -44,7 +44,7 @@ func ToReclaimLease(c leases.ReclaimRequest) *coorddv1.ReclaimLease {
 func FromReclaimLease(c *coorddv1.ReclaimLease) (leases.ReclaimRequest, error) {
 	lease := leases.ReclaimRequest{
 		Ref: leases.Ref{Name: c.GetLease().GetName(), Token: tokens.Token(c.GetLease().GetToken())},
-		TTL: fromMillis(c.GetTtlMs()), Owner: fromOwner(c.GetOwner()), Attributes: c.GetAttributes(),
+		TTL: FromMillis(c.GetTtlMs()), Owner: fromOwner(c.GetOwner()), Attributes: c.GetAttributes(),
 		AcquiredAt: fromUnixMillis(c.GetAcquiredAtUnixMs()),
 		Proof:      fromProof(c.GetProof()),
 	}
