@@ -159,6 +159,47 @@ func TestRenewalLeavesHungLeader(t *testing.T) {
 	})
 }
 
+// slowClose is a cluster whose sessions take a while to close. It counts the opens that come first.
+type slowClose struct {
+	*cluster
+	closing, early atomic.Int64
+}
+
+type slowCloseSession struct {
+	leases.Session
+	backend *slowClose
+}
+
+func (b *slowClose) Open(ctx context.Context, id leases.ID, d string, on func(leases.Event)) (leases.Session, error) {
+	b.early.Add(b.closing.Load())
+	s, err := b.cluster.Open(ctx, id, d, on)
+	return slowCloseSession{s, b}, err
+}
+
+func (s slowCloseSession) Close() error {
+	s.backend.closing.Add(1)
+	defer s.backend.closing.Add(-1)
+	defer time.Sleep(100 * time.Millisecond)
+	return s.Session.Close()
+}
+
+// An earlier open would return to the hung node.
+func TestNextSessionOpensAfterTheLastHasClosed(t *testing.T) {
+	inBubble(t, func(t *testing.T, c *cluster) {
+		b := &slowClose{cluster: c}
+		a := New(b, WithClock(clock.NewRuntime()))
+		defer closeClient(t, a)
+		c.setFault(func(k call) fault { return fault{dropRequest: k.conn == 1} })
+		var wg sync.WaitGroup
+		for i := range 10 {
+			wg.Go(func() { release(t, acquire(t, a, fmt.Sprint(i))) })
+		}
+		if wg.Wait(); b.early.Load() > 0 {
+			t.Error("a session opened while the last was closing")
+		}
+	})
+}
+
 // Many timeouts on one hung session count once, so the next hung session is detected quickly.
 func TestConcurrentTimeoutsCountOnce(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {

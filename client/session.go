@@ -93,7 +93,7 @@ type sessionKeeper struct {
 
 	mu              sync.Mutex     // guards the fields below
 	session         leases.Session // nil while disconnected
-	opening         chan struct{}  // closed when the pending open finishes; nil if there is none
+	opening         chan struct{}  // closed when the pending open or close finishes; nil if there is none
 	failed          int            // consecutive failed opens
 	outage          outage         // of those failures
 	err             error          // why the last session ended or failed to open
@@ -364,16 +364,21 @@ func (k *sessionKeeper) discard(s leases.Session, reason error) { k.end(s, reaso
 // end closes s if it is still the current session. Concurrent failures therefore count only once.
 func (k *sessionKeeper) end(s leases.Session, reason error, timeouts int) {
 	k.mu.Lock()
-	isCurrent := k.session == s
-	if isCurrent {
-		k.session, k.transientErrors, k.err, k.replacing = nil, 0, reason, true
-		k.timeouts += timeouts
+	if k.session != s {
+		k.mu.Unlock()
+		return
 	}
+	// The next open waits for Close, from which the backend learns which node to avoid.
+	closed := make(chan struct{})
+	k.session, k.opening, k.transientErrors, k.err, k.replacing = nil, closed, 0, reason, true
+	k.timeouts += timeouts
 	k.mu.Unlock()
-	if isCurrent {
-		k.client.log.Info("disconnected", "node", s.Info().Node, "err", reason)
-		s.Close()
-	}
+	k.client.log.Info("disconnected", "node", s.Info().Node, "err", reason)
+	s.Close()
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.opening = nil
+	close(closed)
 }
 
 // close closes the current session. No requests may follow.

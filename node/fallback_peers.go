@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/fallback"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
@@ -15,10 +16,6 @@ import (
 
 // fallbackPeers implements fallback.Peers.
 type fallbackPeers struct{ driver *authorityDriver }
-
-// slowLinkMargin is how much longer than twice the best round trip to the arbiter a member's may be. Less is not
-// worth a forwarded request, or the load on the others.
-const slowLinkMargin = 300 * time.Millisecond
 
 func (p fallbackPeers) Addresses() (self string, others []string) {
 	d := p.driver
@@ -36,20 +33,20 @@ func (p fallbackPeers) Addresses() (self string, others []string) {
 	for _, t := range roundTrips {
 		best = min(best, cmp.Or(t, best)) // an earlier release reports none
 	}
-	slow := func(address string) bool { return roundTrips[address] > 2*best+slowLinkMargin }
+	slow := func(address string) bool { return fallback.MuchSlower(roundTrips[address], best) }
 	if slow(self) {
 		self = ""
 	}
 	return self, slices.DeleteFunc(others, slow)
 }
 
-func (p fallbackPeers) Extend(ctx context.Context, address string, ops []table.Op) ([]bool, error) {
+func (p fallbackPeers) Extend(ctx context.Context, address string, ops []table.Op) ([]bool, time.Duration, error) {
 	client, err := p.driver.dir.Dial(address)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	resp, err := client.ForwardRenewals(ctx, toForwardRequest(ops))
-	return resp.GetRenewed(), err
+	return resp.GetRenewed(), time.Duration(resp.GetArbiterRoundTripUs()) * time.Microsecond, err
 }
 
 func toForwardRequest(ops []table.Op) *peerv1.ForwardRenewalsRequest {

@@ -264,7 +264,9 @@ func (p *peerServer) ForwardRenewals(
 		return nil, err
 	}
 	renewed, err := shards.ExtendForPeer(ctx, ops)
-	return &peerv1.ForwardRenewalsResponse{Renewed: renewed}, err
+	return &peerv1.ForwardRenewalsResponse{
+		Renewed: renewed, ArbiterRoundTripUs: uint32(shards.RoundTrip().Microseconds()),
+	}, err
 }
 
 // Survey returns the leases at the end of this voter's log.

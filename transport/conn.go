@@ -270,9 +270,10 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 	c.reconnect.cancelPending(s.domain)
 	c.reconnect.estimate = s.info.ReconnectTime
 	if !c.cfg.Direct && len(standbys) > 0 {
-		first := c.reconnect.standbys == nil
+		// After a failover, only a few clients can afford a handshake each before the next.
+		soon := c.reconnect.standbys == nil || s.info.ReconnectTime == 0 && !s.balanced
 		c.chooseStandby(s, standbys)
-		c.running.Go(func() { s.keepStandby(first) })
+		c.running.Go(func() { s.keepStandby(soon) })
 	}
 	s.link.refs++
 	// Under overload, a member guarantees only a few sessions to each connection of a client.

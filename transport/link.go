@@ -343,6 +343,9 @@ func (c *Conn) releaseLink(l *link, discard bool) {
 	}
 }
 
+// abandoned reports whether the node has sent nothing since the client gave up a session there. See sessionEnded.
+func (l *link) abandoned() bool { return l.lastRead.Load() < 0 }
+
 // suspect reports whether a timeout may be the fault of l, because it has been quiet or may lead
 // through a load balancer. Otherwise the node is just busy, and a new handshake would add to that. With many
 // clients, that is also the likely cause of the first timeout behind a balancer.

@@ -306,6 +306,40 @@ func TestStandbyIsReplacedSoonAfterItRestarts(t *testing.T) {
 	})
 }
 
+// The client first loses n1 to a partition, and then n2 stops responding.
+func TestSecondFailoverSkipsTheFirstSilentMember(t *testing.T) {
+	for _, held := range []time.Duration{0, 2 * time.Second} { // before and after the next standby has connected
+		bubble.Test(t, func(t *testing.T) {
+			f, addrs := memnet.New(1), []string{"n1:7420", "n2:7420", "n3:7420"}
+			for i, host := range []string{"n1", "n2", "n3"} {
+				defer serveOn(t, f.Host(host), &backend{}, func(cfg *server.Config) {
+					cfg.Members = func() (all, standbys []string) { return addrs, []string{addrs[(i+1)%3]} }
+				})()
+			}
+			n := &network{Network: f.Host("client")}
+			c := dial(t, transport.DialConfig{Addrs: addrs, Network: n})
+			defer c.Close()
+			var s leases.Session
+			for i, pause := range []time.Duration{2 * time.Second, held, 0} {
+				if i > 0 {
+					f.Partition([]string{"client"}, []string{"n1", fmt.Sprint("n", i)})
+					s.Close()
+				}
+				var err error
+				if s, err = c.Open(timeout(t, time.Second/2), leases.NewID(), "", nil); err != nil {
+					t.Fatalf("session %d: %v", i+1, err)
+				}
+				if got := n.dialed(); i == 2 && held > 0 && got != "" {
+					t.Errorf("dialed %q, want the standby to be connected", got)
+				}
+				time.Sleep(pause)
+				n.dialed()
+			}
+			f.HealAll()
+		})
+	}
+}
+
 func TestStandbyFollowsReplacedMembers(t *testing.T) {
 	for name, tc := range map[string]struct {
 		stopOld bool

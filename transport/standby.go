@@ -160,8 +160,7 @@ func (c *Conn) standbyReady(addr string) bool {
 		return connected
 	}
 	l := c.links[addr]
-	abandoned := l.lastRead.Load() < 0 // see sessionEnded
-	return !abandoned && l.verifiedDial.Load() == l.dials.Load() && c.reconnect.suits(addr)
+	return !l.abandoned() && l.verifiedDial.Load() == l.dials.Load() && c.reconnect.suits(addr)
 }
 
 // connected reports whether a call to addr needs no handshake. The caller must hold mu.
@@ -170,11 +169,11 @@ func (c *Conn) connected(addr string) bool {
 	return l != nil && l.cc.GetState() == connectivity.Ready
 }
 
-// keepStandby keeps the standby connected until the session ends.
-func (s *session) keepStandby(first bool) {
+// keepStandby keeps the standby connected until the session ends. If soon is set, it starts after standbyDelay.
+func (s *session) keepStandby(soon bool) {
 	for checks, failures := 1, 0; ; checks++ {
 		delay := minStandbyCheck + rand.N(maxStandbyCheck-minStandbyCheck)
-		if first && checks == 1 {
+		if soon && checks == 1 {
 			delay = standbyDelay
 		}
 		due := time.Now().Add(delay)
@@ -319,6 +318,9 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 		slow := r.estimate > 0 && c.dependsOnBalancer(addr) && o.waits < maxSlowWaits &&
 			(l.timeouts.Load() > 0 || l != o.link && l.rejected.Load())
 		known := addr == c.first || addr == c.avoid || broken || c.standbyReady(addr)
+		if l.abandoned() && addr != c.first && addr != c.avoid && !slices.Contains(r.standbys, addr) {
+			continue // it failed before the last session, and may still be behind a partition
+		}
 		if known && (slow || addr != r.abandoned && addr != o.abandoned) {
 			ready = append(ready, addr)
 		}

@@ -1,6 +1,7 @@
 package fallback
 
 import (
+	"cmp"
 	"errors"
 	"math"
 	"slices"
@@ -50,6 +51,8 @@ const (
 	resumePeriod = 8 * time.Second
 	// minStall is how much longer than two round trips a request takes before it counts as dropped.
 	minStall = 250 * time.Millisecond
+	// outpacedAfter is how many slow responses in a row show that another member is faster.
+	outpacedAfter = 3
 )
 
 // loadMonitor infers the arbiter's state from this node's shard requests. It is safe for concurrent
@@ -57,8 +60,9 @@ const (
 type loadMonitor struct {
 	slowLink atomic.Bool // another member reports a much shorter round trip
 
-	mu      sync.Mutex // guards the fields below; innermost lock
-	latency usualLatency
+	mu           sync.Mutex // guards the fields below; innermost lock
+	latency      usualLatency
+	failingSince clock.Instant // the start of the first request that failed after the last response, or 0
 
 	// score reacts within a second, and decides whether to grant. The spare rates last longer, and pace the flows.
 	score             int
@@ -88,7 +92,7 @@ func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int,
 	var excess time.Duration
 	change, failed := 1, err != nil && !errors.Is(err, arbiter.ErrConflict)
 	if failed {
-		m.failsUntil = now.Add(pollWithLeases)
+		m.failsUntil, m.failingSince = now.Add(pollWithLeases), cmp.Or(m.failingSince, began)
 		if inflight >= minConcurrency {
 			change = failureScore
 		}
@@ -98,7 +102,7 @@ func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int,
 		if took < m.latency.fastestRecent()+queueDelay || inflight < minConcurrency {
 			change = -1
 		}
-		m.respondsUntil = now.Add(loadWindow)
+		m.respondsUntil, m.failingSince = now.Add(loadWindow), 0
 		if _, write := act.(Swap); write {
 			m.writesUntil, m.failsUntil = now.Add(loadWindow), 0
 		}
@@ -148,11 +152,31 @@ func (m *loadMonitor) slow(now clock.Instant) bool {
 	return m.strained(now) || m.congested(now) || m.roundTrip() > queueDelay || m.slowLink.Load()
 }
 
-// recordForward notes that another member has renewed a lease for this node.
-func (m *loadMonitor) recordForward(began, now clock.Instant) {
+// MuchSlower reports whether a member with the given round trip to the arbiter should leave its renewals to one
+// with the other. A smaller difference is not worth a forwarded request, or the load on that member.
+func MuchSlower(roundTrip, other time.Duration) bool { return roundTrip > 2*other+300*time.Millisecond }
+
+// currentRoundTrip returns the mean duration of the latest requests, or that of the last if it is longer.
+// It returns 0 without a recent response.
+func (m *loadMonitor) currentRoundTrip(now clock.Instant) time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if 2*now.Sub(began)+queueDelay < slices.Min(m.latency.last[:]) {
+	if !now.Before(m.respondsUntil) {
+		return 0
+	}
+	var sum time.Duration
+	for _, took := range m.latency.last {
+		sum += took
+	}
+	return max(sum/time.Duration(len(m.latency.last)), m.latency.last[0])
+}
+
+// recordPeer takes another member's currentRoundTrip, and the start of this node's oldest request in flight.
+func (m *loadMonitor) recordPeer(roundTrip time.Duration, began, now clock.Instant) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	silence := now.Sub(max(m.waitingSince(began), m.respondsUntil.Add(-loadWindow)))
+	if roundTrip > 0 && MuchSlower(max(silence, slices.Min(m.latency.last[:outpacedAfter])), roundTrip) {
 		m.outpacedUntil = now.Add(2 * loadWindow)
 	}
 }
@@ -196,7 +220,13 @@ func (m *loadMonitor) stalled(began, now clock.Instant) bool {
 	if now.Before(m.respondsUntil) {
 		usual = max(usual, m.latency.slowest)
 	}
-	return now.Sub(began) > minStall+usual
+	return now.Sub(m.waitingSince(began)) > minStall+usual
+}
+
+// waitingSince returns began, or the start of an earlier request that failed after the last response. The caller
+// must hold mu.
+func (m *loadMonitor) waitingSince(began clock.Instant) clock.Instant {
+	return min(began, cmp.Or(m.failingSince, began))
 }
 
 // strained reports whether several recent requests queued or failed.

@@ -205,12 +205,13 @@ func (p *onePeer) Addresses() (self string, others []string) {
 	return "n1", others
 }
 
-func (p *onePeer) Extend(ctx context.Context, address string, ops []table.Op) ([]bool, error) {
+func (p *onePeer) Extend(ctx context.Context, address string, ops []table.Op) ([]bool, time.Duration, error) {
 	if address == "lost" || p.silent.Load() {
 		<-ctx.Done()
-		return nil, ctx.Err()
+		return nil, 0, ctx.Err()
 	}
-	return p.ExtendForPeer(ctx, ops)
+	extended, err := p.ExtendForPeer(ctx, ops)
+	return extended, p.RoundTrip(), err
 }
 
 func TestLostMemberDoesNotDelayForwarding(t *testing.T) {
@@ -566,8 +567,11 @@ func TestPingShowsTheStateOfTheArbiter(t *testing.T) {
 			store.set(func() { store.hang = true })
 			r.Extend(t.Context(), renewals(held), func(int, table.Result, error) {})
 			time.Sleep(minStall + maxWriteInterval + 2*latency)
-			if err := r.Ping(); !errors.Is(err, leases.ErrUnavailable) {
-				t.Errorf("from a silent arbiter, got %v", err)
+			for range 20 { // requests time out and start again meanwhile
+				if err := r.Ping(); !errors.Is(err, leases.ErrUnavailable) {
+					t.Fatalf("from a silent arbiter, got %v", err)
+				}
+				time.Sleep(pingInterval)
 			}
 		})
 	}
@@ -588,25 +592,55 @@ func TestOutageEndsThePauseOfRenewals(t *testing.T) {
 }
 
 func TestNodeIsOutpacedOnlyByAMuchFasterMember(t *testing.T) {
-	for forward, want := range map[time.Duration]bool{100 * time.Millisecond: true, 400 * time.Millisecond: false} {
+	const fast, slow = 100 * time.Millisecond, 600 * time.Millisecond
+	for name, tc := range map[string]struct {
+		own           []time.Duration // negative for a failure
+		waiting, peer time.Duration
+		want          bool
+	}{
+		"slow":                  {[]time.Duration{fast, slow, slow, slow}, 0, fast, true},
+		"a few slow responses":  {[]time.Duration{fast, slow, slow}, 0, fast, false},
+		"both slow":             {[]time.Duration{slow, slow, slow}, 0, slow / 2, false},
+		"earlier release":       {[]time.Duration{slow, slow, slow}, 0, 0, false},
+		"silent":                {[]time.Duration{fast}, slow, fast, true},
+		"failing":               {[]time.Duration{fast, -slow / 2, -slow / 2}, 0, fast, true},
+		"responds after a loss": {[]time.Duration{fast, -slow, fast}, 0, fast, false},
+	} {
 		m, now := newLoadMonitor(), never/2
-		for range m.latency.last {
-			if m.recordForward(now.Add(-forward), now); m.outpaced(now) {
-				t.Error("a few slow responses were enough")
+		for _, took := range tc.own {
+			began, err := now, errLost
+			if now = now.Add(took.Abs()); took > 0 {
+				err = nil
 			}
-			m.record(Load{}, now.Add(-500*time.Millisecond), now, 1, nil)
+			m.record(Load{}, began, now, 1, err)
 		}
-		if m.recordForward(now.Add(-forward), now); m.outpaced(now) != want {
-			t.Errorf("after a forwarded renewal of %v, want outpaced = %v", forward, want)
+		began, now := now, now.Add(tc.waiting)
+		if m.recordPeer(tc.peer, began, now); m.outpaced(now) != tc.want {
+			t.Errorf("%s: want outpaced = %v", name, tc.want)
 		}
 	}
+}
+
+func TestWaitingRenewalsMoveToAFasterMember(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		const shards = 8
+		store, p := newTestStore(arbiterLatency), &onePeer{}
+		cfg := p.serve(t, store, shards)
+		cfg.Timeout = defaultTimeout
+		r, held := serveLeases(t, cfg, 4*shards)
+		time.Sleep(time.Second)
+		store.set(func() { store.hang = true })
+		if took := timeRenewal(t, r, table.Renewed, held...); took > 1500*time.Millisecond {
+			t.Errorf("the renewals took %v", took)
+		}
+	})
 }
 
 func TestOutpacedNodeGivesUpItsShards(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		r, _ := serveLeases(t, config(newTestStore(25*arbiterLatency), 1), 8)
 		now := r.cfg.Clock.Now()
-		r.load.recordForward(now.Add(-arbiterLatency), now)
+		r.load.recordPeer(arbiterLatency, now, now)
 		if _, err := r.ExtendForPeer(t.Context(), nil); !errors.Is(err, leases.ErrUnavailable) {
 			t.Errorf("got %v, want a failed ping", err)
 		}

@@ -47,6 +47,9 @@ func (r *Replicator) trackPeers() {
 // update starts the next pings, unless there is nothing to route. shared is whether any shard is shared.
 func (t *peerTracker) update(shared bool) {
 	self, others := t.r.cfg.Peers.Addresses()
+	if t.r.load.outpaced(t.r.cfg.Clock.Now()) { // Addresses needs seconds to notice a change
+		self = ""
+	}
 	t.r.load.slowLink.Store(self == "")
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -70,7 +73,9 @@ func (t *peerTracker) update(shared bool) {
 func (t *peerTracker) ping(address string) {
 	ctx, cancel := context.WithTimeout(t.r.ctx, pingTimeout)
 	defer cancel()
-	_, err := t.r.cfg.Peers.Extend(ctx, address, nil)
+	_, roundTrip, err := t.r.cfg.Peers.Extend(ctx, address, nil)
+	now := t.r.cfg.Clock.Now()
+	t.r.load.recordPeer(roundTrip, t.r.oldestRequest(now), now)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	delete(t.pinging, address)

@@ -18,8 +18,9 @@ type Peers interface {
 	// Addresses returns the addresses of this member and of the others. It leaves out those whose link to the arbiter
 	// is much slower than another's, so self may be empty.
 	Addresses() (self string, others []string)
-	// Extend calls ExtendForPeer on the member at address. ops is empty, or as for Replicator.Extend.
-	Extend(ctx context.Context, address string, ops []table.Op) ([]bool, error)
+	// Extend calls ExtendForPeer and then RoundTrip on the member at address. ops is empty, or as for
+	// Replicator.Extend.
+	Extend(ctx context.Context, address string, ops []table.Op) (extended []bool, roundTrip time.Duration, err error)
 }
 
 const (
@@ -114,19 +115,15 @@ func (r *Replicator) forward(p *peer, ops []table.Op, batch []int, pause bool) [
 			cancel()
 		}
 	}).Stop()
-	began := r.cfg.Clock.Now()
-	extended, err := r.cfg.Peers.Extend(ctx, p.address, part)
+	extended, _, err := r.cfg.Peers.Extend(ctx, p.address, part)
 	if err != nil || len(extended) != len(batch) {
 		return nil
-	}
-	if extended[0] {
-		r.load.recordForward(began, r.cfg.Clock.Now())
 	}
 	return extended
 }
 
-// extendHedged performs the ops with the indexes in batch on this node. If their shard keeps losing
-// its CAS, it also sends them to all other members, one of which is winning.
+// extendHedged performs the ops with the indexes in batch on this node. While they wait, it sends each once to
+// the members that may be faster.
 func (r *Replicator) extendHedged(
 	ctx context.Context, ops []table.Op, batch []int, done func(int, table.Result, error),
 ) {
@@ -142,25 +139,47 @@ func (r *Replicator) extendHedged(
 	if len(batch) == 0 || r.cfg.Peers == nil {
 		return
 	}
-	hedge := func() {
-		starved := slices.DeleteFunc(batch, func(i int) bool {
-			return finished[i].Load() || !r.starved(ops[i].Name) || !r.mayForward(ops[i])
-		})
-		if len(starved) == 0 || ctx.Err() != nil {
+	var hedge func()
+	hedge = func() {
+		if ctx.Err() != nil {
 			return
 		}
-		_, others := r.cfg.Peers.Addresses()
-		for _, address := range others {
+		byHelper := map[string][]int{}
+		batch = slices.DeleteFunc(batch, func(i int) bool {
+			if finished[i].Load() || !r.mayForward(ops[i]) {
+				return true
+			}
+			helpers := r.helpers(ops[i].Name)
+			for _, address := range helpers {
+				byHelper[address] = append(byHelper[address], i)
+			}
+			return len(helpers) > 0
+		})
+		for address, part := range byHelper {
 			r.spawn(func() {
-				for j, extended := range r.forward(&peer{address: address, ctx: r.ctx}, ops, starved, false) {
+				for j, extended := range r.forward(&peer{address: address, ctx: r.ctx}, ops, part, false) {
 					if extended {
-						finish(starved[j], table.Result{Outcome: table.Renewed}, nil)
+						finish(part[j], table.Result{Outcome: table.Renewed}, nil)
 					}
 				}
 			})
 		}
+		if len(batch) > 0 {
+			time.AfterFunc(pingInterval, func() { r.spawn(hedge) })
+		}
 	}
 	time.AfterFunc(forwardTimeout(r.shortestTTL(ops, batch))/2, func() { r.spawn(hedge) })
+}
+
+// helpers returns the members that may renew a lease sooner than this node's own attempt.
+func (r *Replicator) helpers(name string) (addresses []string) {
+	if p := r.driverFor(name).preferred.Load(); p != nil && r.load.outpaced(r.cfg.Clock.Now()) {
+		return []string{p.address}
+	}
+	if r.starved(name) { // one of them is winning
+		_, addresses = r.cfg.Peers.Addresses()
+	}
+	return addresses
 }
 
 // starved reports whether this node keeps losing the CAS on name's shard at a healthy arbiter.
@@ -214,18 +233,35 @@ func (r *Replicator) ExtendForPeer(ctx context.Context, ops []table.Op) ([]bool,
 // slow. The error matches leases.ErrUnavailable if another node may be faster: the arbiter is silent, drops
 // requests, or is slow only from here.
 func (r *Replicator) Ping() error {
-	now := r.cfg.Clock.Now()
-	oldest := now
-	for _, d := range r.drivers {
-		oldest = min(oldest, cmp.Or(clock.Instant(d.began.Load()), now))
-	}
-	switch {
-	case r.load.stalled(oldest, now) || r.load.outpaced(now):
+	switch now := r.cfg.Clock.Now(); {
+	case r.stalled(now) || r.load.outpaced(now):
 		return errUnreachable
 	case r.load.slow(now) || r.load.roundTrip() == 0: // in a takeover, there is no time to find out
 		return ErrOverloaded
 	}
 	return nil
+}
+
+// RoundTrip returns how long this node's shard requests take just now, or 0 if it does not know.
+func (r *Replicator) RoundTrip() time.Duration {
+	if now := r.cfg.Clock.Now(); !r.stalled(now) {
+		return r.load.currentRoundTrip(now)
+	}
+	return 0
+}
+
+// stalled reports whether a request without a response is far slower than recent responses.
+func (r *Replicator) stalled(now clock.Instant) bool {
+	return r.load.stalled(r.oldestRequest(now), now)
+}
+
+// oldestRequest returns the start of the oldest request in flight, or now.
+func (r *Replicator) oldestRequest(now clock.Instant) clock.Instant {
+	oldest := now
+	for _, d := range r.drivers {
+		oldest = min(oldest, cmp.Or(clock.Instant(d.began.Load()), now))
+	}
+	return oldest
 }
 
 var errUnreachable = &leases.UnavailableError{Reason: "this node cannot reach the arbiter in time"}

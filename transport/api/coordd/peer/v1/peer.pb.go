@@ -1089,10 +1089,11 @@ func (x *ForwardRenewalsRequest) GetReclaims() [][]byte {
 }
 
 type ForwardRenewalsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Renewed       []bool                 `protobuf:"varint,1,rep,packed,name=renewed,proto3" json:"renewed,omitempty"` // one per lease and then per reclaim; false is not a rejection
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Renewed            []bool                 `protobuf:"varint,1,rep,packed,name=renewed,proto3" json:"renewed,omitempty"`                                              // one per lease and then per reclaim; false is not a rejection
+	ArbiterRoundTripUs uint32                 `protobuf:"varint,2,opt,name=arbiter_round_trip_us,json=arbiterRoundTripUs,proto3" json:"arbiter_round_trip_us,omitempty"` // of the member's latest shard requests; 0 if it does not know
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *ForwardRenewalsResponse) Reset() {
@@ -1130,6 +1131,13 @@ func (x *ForwardRenewalsResponse) GetRenewed() []bool {
 		return x.Renewed
 	}
 	return nil
+}
+
+func (x *ForwardRenewalsResponse) GetArbiterRoundTripUs() uint32 {
+	if x != nil {
+		return x.ArbiterRoundTripUs
+	}
+	return 0
 }
 
 // AdminRequest has exactly one request.
@@ -2181,9 +2189,10 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\breclaims\x18\x03 \x03(\fR\breclaims\x1a3\n" +
 	"\aRenewal\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05token\x18\x02 \x01(\x04R\x05token\"3\n" +
+	"\x05token\x18\x02 \x01(\x04R\x05token\"f\n" +
 	"\x17ForwardRenewalsResponse\x12\x18\n" +
-	"\arenewed\x18\x01 \x03(\bR\arenewed\"\xb3\x03\n" +
+	"\arenewed\x18\x01 \x03(\bR\arenewed\x121\n" +
+	"\x15arbiter_round_trip_us\x18\x02 \x01(\rR\x12arbiterRoundTripUs\"\xb3\x03\n" +
 	"\fAdminRequest\x126\n" +
 	"\x06remove\x18\x01 \x01(\v2\x1e.coordd.admin.v1.RemoveRequestR\x06remove\x12[\n" +
 	"\x13transfer_leadership\x18\x02 \x01(\v2*.coordd.admin.v1.TransferLeadershipRequestR\x12transferLeadership\x123\n" +
