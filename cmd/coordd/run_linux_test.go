@@ -372,6 +372,23 @@ func TestRunTerminatesCommandWhenClusterIsLost(t *testing.T) {
 	}
 }
 
+func TestRunReportsLateRenewals(t *testing.T) {
+	integration(t, light)
+	addr := ports.Loopback(freePorts(t, 1))
+	member := launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", addr, "--bootstrap")
+	h := startRun(t, addr, "--timeout", "60s", "--kill-after", "1s", "late", "--", "sh", "-c", "echo ready; sleep 60")
+	if got := h.line(); got != "ready" {
+		t.Fatalf("command printed %q", got)
+	}
+	await := func(text string) {
+		eventually(t, 20*time.Second, text, func() bool { return strings.Contains(h.stderr.String(), text) })
+	}
+	member.signal(unix.SIGSTOP)
+	await("unless the lease is renewed: ")
+	member.signal(unix.SIGCONT)
+	await("run late: the lease is renewed again")
+}
+
 func TestRunTerminatesCommandOnBreak(t *testing.T) {
 	integration(t, light)
 	addr, data := ports.Loopback(freePorts(t, 1)), t.TempDir()

@@ -154,7 +154,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		return term{outcome: skipped, err: j.skipError()}
 	}
 	s.start()
-	result, startTime, err := j.execute(lease)
+	result, startTime, err := j.execute(c, lease)
 	s.stop()
 	if err != nil {
 		s.close()
@@ -170,7 +170,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 	}
 	ran, lost := clock.System().Now().Sub(startTime), lease.Err()
 	if result.Lost && lost == nil { // the command was terminated ahead of the deadline
-		lost = cmp.Or(c.ConnectionErr(j.name), lease.RenewErr())
+		lost = j.renewErr(c, lease)
 	}
 	if result.CutShort {
 		j.warnf("run %s: terminated processes that outlived the command; make it wait for them, or raise --linger",
@@ -301,7 +301,9 @@ func (j *job) connect(ctx context.Context, c *client.Client) error {
 }
 
 // execute runs the command until all of its processes have exited.
-func (j *job) execute(lease *client.Lease) (result supervisor.Result, startTime clock.Instant, err error) {
+func (j *job) execute(
+	c *client.Client, lease *client.Lease,
+) (result supervisor.Result, startTime clock.Instant, err error) {
 	if j.once.key != "" {
 		j.limits.Settle = settleTime
 	}
@@ -322,10 +324,18 @@ func (j *job) execute(lease *client.Lease) (result supervisor.Result, startTime 
 	tty := openTerminal(inPipeline() || j.once.key != "" && runtime.GOOS != "linux" || j.elect)
 	tty.offer(tree.Group())
 	forwarded := map[syscall.Signal]bool{}
-	for stop := lease.Done(); ; {
+	var overdue <-chan time.Time
+	for stop, reported := lease.Done(), false; ; {
 		select {
 		case <-lease.Renewed():
 			tree.Extend(lease.Deadline())
+			if reported {
+				j.infof("run %s: the lease is renewed again", j.name)
+			}
+			// A leader change or takeover ends sooner, and SIGTERM comes later.
+			overdue, reported = time.After(lease.Deadline().Sub(clock.System().Now())-j.ttl*2/5), false
+		case <-overdue:
+			reported = j.reportOverdue(c, lease)
 		case <-stop:
 			if isBroken(lease.Err()) {
 				tree.Terminate()
@@ -356,6 +366,22 @@ func (j *job) execute(lease *client.Lease) (result supervisor.Result, startTime 
 			return result, startTime, nil
 		}
 	}
+}
+
+// reportOverdue warns that the command is about to be stopped, and reports whether it did.
+func (j *job) reportOverdue(c *client.Client, lease *client.Lease) bool {
+	left := lease.Deadline().Sub(clock.System().Now()) - j.limits.Margin - j.limits.Grace
+	if lease.Err() != nil || left <= 0 {
+		return false
+	}
+	j.infof("run %s: the command gets SIGTERM in %v unless the lease is renewed: %s", j.name,
+		left.Round(100*time.Millisecond), cli.OneLine(cmp.Or(j.renewErr(c, lease), errors.New("no response"))))
+	return true
+}
+
+// renewErr returns why the lease is not renewed, or nil if no try has failed.
+func (j *job) renewErr(c *client.Client, lease *client.Lease) error {
+	return cmp.Or(c.ConnectionErr(j.name), lease.RenewErr())
 }
 
 // isBroken reports whether an operator broke the lease. The holder then has until its deadline to

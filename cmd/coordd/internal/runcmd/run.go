@@ -95,7 +95,7 @@ func (o *runOptions) register(fs *pflag.FlagSet) {
 	fs.StringVar(&o.label, "label", "", "`name` shown for the holder (default: the program or script, or else NAME)")
 	fs.StringVar(&o.site, "site", "", "`name` of this machine's site, shown for the holder")
 	fs.IntVar(&o.heldExit, "held-exit", cli.ExitHeld, "exit code if another client holds the lease")
-	fs.BoolVarP(&o.quiet, "quiet", "q", false, "do not report a held lease, a signal or the command's exit code")
+	fs.BoolVarP(&o.quiet, "quiet", "q", false, "do not report a held lease, late renewals, a signal or the exit code")
 	cli.EndFlagSection(fs, "Flags")
 	o.dir.register(fs)
 	cli.EndFlagSection(fs, "Checkpoints")
