@@ -62,7 +62,8 @@ type loadMonitor struct {
 
 	mu           sync.Mutex // guards the fields below; innermost lock
 	latency      usualLatency
-	failingSince clock.Instant // the start of the first request that failed after the last response, or 0
+	writes       [8]time.Duration // of the latest that got a response, newest first
+	failingSince clock.Instant    // the start of the first request that failed after the last response, or 0
 
 	// score reacts within a second, and decides whether to grant. The spare rates last longer, and pace the flows.
 	score             int
@@ -105,6 +106,8 @@ func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int,
 		m.respondsUntil, m.failingSince = now.Add(loadWindow), 0
 		if _, write := act.(Swap); write {
 			m.writesUntil, m.failsUntil = now.Add(loadWindow), 0
+			copy(m.writes[1:], m.writes[:])
+			m.writes[0] = took
 		}
 	}
 	if failed || excess > queueDelay {
@@ -156,22 +159,27 @@ func (m *loadMonitor) slow(now clock.Instant) bool {
 // with the other. A smaller difference is not worth a forwarded request, or the load on that member.
 func MuchSlower(roundTrip, other time.Duration) bool { return roundTrip > 2*other+300*time.Millisecond }
 
-// currentRoundTrip returns the mean duration of the latest requests, or that of the last if it is longer.
-// It returns 0 without a recent response.
-func (m *loadMonitor) currentRoundTrip(now clock.Instant) time.Duration {
+// slowestRecent returns the longest duration of the latest requests, of the latest writes, and of a request in
+// flight since began. It returns 0 without a recent write, because reads may be much faster.
+func (m *loadMonitor) slowestRecent(began, now clock.Instant) time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if !now.Before(m.respondsUntil) {
+	if !now.Before(m.writesUntil) {
 		return 0
 	}
-	var sum time.Duration
-	for _, took := range m.latency.last {
-		sum += took
-	}
-	return max(sum/time.Duration(len(m.latency.last)), m.latency.last[0])
+	return max(slices.Max(m.latency.last[:]), slices.Max(m.writes[:]), now.Sub(m.waitingSince(began)))
 }
 
-// recordPeer takes another member's currentRoundTrip, and the start of this node's oldest request in flight.
+// recordForward notes that another member has renewed a lease for this node.
+func (m *loadMonitor) recordForward(began, now clock.Instant) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if 2*now.Sub(began)+queueDelay < slices.Min(m.latency.last[:]) {
+		m.outpacedUntil = now.Add(2 * loadWindow)
+	}
+}
+
+// recordPeer takes another member's slowestRecent, and the start of this node's oldest request in flight.
 func (m *loadMonitor) recordPeer(roundTrip time.Duration, began, now clock.Instant) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

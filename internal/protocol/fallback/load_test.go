@@ -621,6 +621,38 @@ func TestNodeIsOutpacedOnlyByAMuchFasterMember(t *testing.T) {
 	}
 }
 
+func TestForwardedRenewalShowsAFasterMember(t *testing.T) {
+	for forward, want := range map[time.Duration]bool{100 * time.Millisecond: true, 400 * time.Millisecond: false} {
+		m, now := newLoadMonitor(), never/2
+		for range m.latency.last {
+			if m.recordForward(now.Add(-forward), now); m.outpaced(now) {
+				t.Error("a few slow responses were enough")
+			}
+			m.record(Load{}, now.Add(-500*time.Millisecond), now, 1, nil)
+		}
+		if m.recordForward(now.Add(-forward), now); m.outpaced(now) != want {
+			t.Errorf("after a forwarded renewal of %v, want outpaced = %v", forward, want)
+		}
+	}
+}
+
+// If all members' writes are slow, one that seemed fast would become a second writer of the others' shards.
+func TestFastReadsDoNotMakeAMemberFast(t *testing.T) {
+	m, now := newLoadMonitor(), never/2
+	expect := func(when string, waiting, want time.Duration) {
+		for range m.latency.last {
+			m.record(Load{}, now.Add(-arbiterLatency), now, 1, nil)
+		}
+		if got := m.slowestRecent(now.Add(-waiting), now); got != want {
+			t.Errorf("%s: got %v, want %v", when, got, want)
+		}
+	}
+	expect("before any write", 0, 0)
+	m.record(Swap{}, now.Add(-time.Second), now, 1, nil)
+	expect("after a slow write", 0, time.Second)
+	expect("with a slower request in flight", 2*time.Second, 2*time.Second)
+}
+
 func TestWaitingRenewalsMoveToAFasterMember(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		const shards = 8

@@ -115,9 +115,13 @@ func (r *Replicator) forward(p *peer, ops []table.Op, batch []int, pause bool) [
 			cancel()
 		}
 	}).Stop()
+	began := r.cfg.Clock.Now()
 	extended, _, err := r.cfg.Peers.Extend(ctx, p.address, part)
 	if err != nil || len(extended) != len(batch) {
 		return nil
+	}
+	if extended[0] {
+		r.load.recordForward(began, r.cfg.Clock.Now())
 	}
 	return extended
 }
@@ -149,7 +153,7 @@ func (r *Replicator) extendHedged(
 			if finished[i].Load() || !r.mayForward(ops[i]) {
 				return true
 			}
-			helpers := r.helpers(ops[i].Name)
+			helpers := r.helpers(ops[i])
 			for _, address := range helpers {
 				byHelper[address] = append(byHelper[address], i)
 			}
@@ -172,11 +176,13 @@ func (r *Replicator) extendHedged(
 }
 
 // helpers returns the members that may renew a lease sooner than this node's own attempt.
-func (r *Replicator) helpers(name string) (addresses []string) {
-	if p := r.driverFor(name).preferred.Load(); p != nil && r.load.outpaced(r.cfg.Clock.Now()) {
-		return []string{p.address}
+func (r *Replicator) helpers(op table.Op) (addresses []string) {
+	if r.load.outpaced(r.cfg.Clock.Now()) {
+		if p := r.route(op); p != nil {
+			return []string{p.address}
+		}
 	}
-	if r.starved(name) { // one of them is winning
+	if r.starved(op.Name) { // one of them is winning
 		_, addresses = r.cfg.Peers.Addresses()
 	}
 	return addresses
@@ -234,7 +240,7 @@ func (r *Replicator) ExtendForPeer(ctx context.Context, ops []table.Op) ([]bool,
 // requests, or is slow only from here.
 func (r *Replicator) Ping() error {
 	switch now := r.cfg.Clock.Now(); {
-	case r.stalled(now) || r.load.outpaced(now):
+	case r.load.stalled(r.oldestRequest(now), now) || r.load.outpaced(now):
 		return errUnreachable
 	case r.load.slow(now) || r.load.roundTrip() == 0: // in a takeover, there is no time to find out
 		return ErrOverloaded
@@ -242,17 +248,11 @@ func (r *Replicator) Ping() error {
 	return nil
 }
 
-// RoundTrip returns how long this node's shard requests take just now, or 0 if it does not know.
+// RoundTrip returns the longest time that this node's shard requests take just now, or 0 if it does not know.
+// Other members give way to a much faster one, so the estimate must not be too low.
 func (r *Replicator) RoundTrip() time.Duration {
-	if now := r.cfg.Clock.Now(); !r.stalled(now) {
-		return r.load.currentRoundTrip(now)
-	}
-	return 0
-}
-
-// stalled reports whether a request without a response is far slower than recent responses.
-func (r *Replicator) stalled(now clock.Instant) bool {
-	return r.load.stalled(r.oldestRequest(now), now)
+	now := r.cfg.Clock.Now()
+	return r.load.slowestRecent(r.oldestRequest(now), now)
 }
 
 // oldestRequest returns the start of the oldest request in flight, or now.

@@ -1091,7 +1091,7 @@ func (x *ForwardRenewalsRequest) GetReclaims() [][]byte {
 type ForwardRenewalsResponse struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
 	Renewed            []bool                 `protobuf:"varint,1,rep,packed,name=renewed,proto3" json:"renewed,omitempty"`                                              // one per lease and then per reclaim; false is not a rejection
-	ArbiterRoundTripUs uint32                 `protobuf:"varint,2,opt,name=arbiter_round_trip_us,json=arbiterRoundTripUs,proto3" json:"arbiter_round_trip_us,omitempty"` // of the member's latest shard requests; 0 if it does not know
+	ArbiterRoundTripUs uint32                 `protobuf:"varint,2,opt,name=arbiter_round_trip_us,json=arbiterRoundTripUs,proto3" json:"arbiter_round_trip_us,omitempty"` // the slowest of the member's latest shard requests; 0 if it does not know
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
