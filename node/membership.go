@@ -311,7 +311,12 @@ func (ms *membership) addMember(ctx context.Context, g *group, req *peerv1.JoinR
 			return false, errs.Errorf(leases.ErrInvalid, "the leader at %s uses this name; choose a unique name",
 				ms.cfg.Advertise)
 		}
-		if e, alive := ms.dir.Alive(string(s.ID)); alive {
+		switch e, alive := ms.dir.Alive(string(s.ID)); {
+		case alive && e.Address == joiner.GetAddress(): // it has probably just restarted, or switched groups
+			return false, &leases.UnavailableError{
+				Reason: "a member with this name and address was in contact under another ID just now",
+			}
+		case alive:
 			return false, errs.Errorf(leases.ErrInvalid, "a live member at %s uses this name; choose a unique name",
 				e.Address)
 		}

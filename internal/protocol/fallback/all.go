@@ -89,9 +89,9 @@ func VerifyAll(
 		}
 	}
 	return errs.Errorf(leases.ErrExhausted,
-		"the arbiter is too slow: %d of %d shards were verified in %v; reduce its load or raise its capacity, "+
-			"and run coordd arbiter check",
-		verified.Load(), cfg.Shards.Count, limit)
+		"the arbiter is too slow: %s verified %d of %d shards in %v; run coordd arbiter check on that member's "+
+			"machine, and reduce the arbiter's load or distance",
+		cfg.By, verified.Load(), cfg.Shards.Count, limit)
 }
 
 // writeFiller writes as many bytes as held takes to a scratch register. It retries until ctx is done.

@@ -450,7 +450,7 @@ func (j *job) release(ctx context.Context, lease *client.Lease) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
 	if err := lease.Release(ctx); errors.Is(err, leases.ErrUnknownOutcome) {
-		j.infof("cannot release lease %q; it expires within %v", j.name, j.ttl)
+		j.infof("cannot release lease %q; it expires about %v after a member serves again", j.name, j.ttl)
 	}
 }
 
