@@ -22,6 +22,7 @@ const (
 // segmenter detects the ends of segments. It is safe for concurrent use.
 type segmenter struct {
 	size, written atomic.Int64  // of the current segment, in bytes
+	end           atomic.Uint64 // index of the entry that ended the latest segment
 	full          chan struct{} // capacity 1
 }
 
@@ -36,6 +37,7 @@ func (s *segmenter) add(entry *raft.Log) {
 		return
 	}
 	s.written.Store(0)
+	s.end.Store(entry.Index)
 	await.Signal(s.full)
 }
 
@@ -50,7 +52,8 @@ func (g *Group) compactLoop() {
 		case <-g.ctx.Done():
 			return
 		}
-		last, shorter := g.Raft.LastIndex(), normal
+		// Raft counts an entry only after the store has it.
+		last, shorter := max(g.Raft.LastIndex(), g.segments.end.Load()), normal
 		shorter.TrailingLogs = min(normal.TrailingLogs, last-min(ends[0], last))
 		copy(ends[:], ends[1:])
 		ends[retainedSegments-1] = last

@@ -32,8 +32,7 @@ func TestLogIsLimitedByBytes(t *testing.T) {
 				first, err := g.cfg.Storage.Logs.FirstIndex()
 				must(t, err)
 				kept := int(g.Raft.LastIndex() - first + 1)
-				// A segment can end before Raft counts its last entry.
-				if least, most := min(i, retainedSegments*perSegment-1),
+				if least, most := min(i, retainedSegments*perSegment),
 					(retainedSegments+1)*perSegment+3; kept < least || kept > most {
 					t.Fatalf("%s keeps %d of %d entries, want %d to %d", g.cfg.ServerID, kept, i+1, least, most)
 				}
