@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -149,11 +150,12 @@ func (r *Replicator) extendHedged(
 			return
 		}
 		byHelper := map[string][]int{}
+		others := sync.OnceValue(func() []string { _, others := r.cfg.Peers.Addresses(); return others })
 		batch = slices.DeleteFunc(batch, func(i int) bool {
 			if finished[i].Load() || !r.mayForward(ops[i]) {
 				return true
 			}
-			helpers := r.helpers(ops[i])
+			helpers := r.helpers(ops[i], others)
 			for _, address := range helpers {
 				byHelper[address] = append(byHelper[address], i)
 			}
@@ -176,16 +178,16 @@ func (r *Replicator) extendHedged(
 }
 
 // helpers returns the members that may renew a lease sooner than this node's own attempt.
-func (r *Replicator) helpers(op table.Op) (addresses []string) {
+func (r *Replicator) helpers(op table.Op, others func() []string) []string {
 	if r.load.outpaced(r.cfg.Clock.Now()) {
 		if p := r.route(op); p != nil {
 			return []string{p.address}
 		}
 	}
 	if r.starved(op.Name) { // one of them is winning
-		_, addresses = r.cfg.Peers.Addresses()
+		return others()
 	}
-	return addresses
+	return nil
 }
 
 // starved reports whether this node keeps losing the CAS on name's shard at a healthy arbiter.
