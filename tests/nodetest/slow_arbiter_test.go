@@ -213,7 +213,7 @@ func TestMemberWithASlowLinkLeavesRenewalsToTheOthers(t *testing.T) {
 	}})
 }
 
-// The stores are almost as far away as the limits allow, and the holders have no early renewals.
+// All stores are far away, and the holders have no early renewals.
 func TestJobsSurviveAMemberThatFailsDuringATakeover(t *testing.T) {
 	skipUnderRace(t)
 	const victim = 3
