@@ -244,6 +244,22 @@ func TestJobsSurviveAMemberThatFailsDuringATakeover(t *testing.T) {
 	}
 }
 
+// A takeover needs more requests for a shard that has not been created yet.
+func TestNewClusterWithDistantStoresSurvivesASiteLoss(t *testing.T) {
+	skipUnderRace(t)
+	cfg := ThreeClouds()
+	for i := range cfg.Stores {
+		cfg.Stores[i].Near, cfg.Stores[i].Far = 450*time.Millisecond, 450*time.Millisecond
+	}
+	explore(t, scenario{config: cfg, cost: 10, run: func(c *Cluster) {
+		l := &loadTest{Cluster: c}
+		l.hold(100, 20, leases.DefaultTTL, 2, 3)
+		c.KillSite(cfg.Sites[0])
+		c.Store(0).Silence()
+		l.checkJobsRun(leases.DefaultTTL)
+	}})
+}
+
 func TestListLeavesFrozenMember(t *testing.T) {
 	inBothModes(t, func(t *testing.T, c *Cluster) {
 		worker, closeWorker := c.dialWorker()

@@ -46,7 +46,6 @@ type Store struct {
 	ctx         context.Context // for additional requests
 	rootKey     string
 	shardsExist atomic.Bool // all shards are known to have been created
-	nextShard   uint32      // owned by CreateShards
 
 	mu     sync.Mutex          // guards the fields below
 	seen   map[string]position // the oldest acceptable state of each register
@@ -289,7 +288,7 @@ func (s *Store) backUp(root authority.Root) (arbiter.Version, error) {
 }
 
 // CreateShards creates the missing shards of a new cluster and records that it did. After that, a
-// missing shard counts as lost. Call it from one goroutine until it succeeds.
+// missing shard counts as lost. Call it until it succeeds.
 func (s *Store) CreateShards(root authority.Root) error {
 	done := shardsKey(s.cfg.Name, root.Cluster)
 	if created, err := s.exists(done); err != nil || created {
@@ -298,9 +297,14 @@ func (s *Store) CreateShards(root authority.Root) error {
 	if !s.cfg.Rules.On(rules.ShardsCreated) {
 		return nil
 	}
-	const batch = 8 // a takeover is slower while shards are missing
-	for ; s.nextShard < root.Params.Shards.Count; s.nextShard += batch {
-		err := forShards(root, s.cfg.Name, s.nextShard, batch, func(key string) error {
+	// A missing shard needs three times the requests in a takeover. With this batch size, the default number of
+	// shards exists by the time that a new cluster grants its first lease.
+	const batch = 32
+	for first := uint32(0); first < root.Params.Shards.Count; first += batch {
+		err := forShards(root, s.cfg.Name, first, batch, func(key string) error {
+			if s.floor(key).version > 0 {
+				return nil
+			}
 			if err := s.write(key, arbiter.Register{}, nil); !errors.Is(err, arbiter.ErrConflict) {
 				return err
 			}
