@@ -27,6 +27,18 @@ func TestGetReturnsLeaseState(t *testing.T) {
 	})
 }
 
+func TestErrorStatesTheContextsCauseOnce(t *testing.T) {
+	ctx, cancel := context.WithCancelCause(t.Context())
+	cause := errors.New("tried for 9s")
+	cancel(cause)
+	for _, last := range []error{leases.ErrUnavailable, fmt.Errorf("%w: %v", leases.ErrUnavailable, cause)} {
+		err, want := canceledError(ctx, "get", last), fmt.Sprintf("get: %v: %v", leases.ErrUnavailable, cause)
+		if err.Error() != want || !errors.Is(err, cause) || !errors.Is(err, leases.ErrUnavailable) {
+			t.Errorf("after %q: got %q, want %q, which matches both", last, err, want)
+		}
+	}
+}
+
 func TestQueueListsWaiters(t *testing.T) {
 	inBubble(t, func(t *testing.T, c *cluster) {
 		a, b := c.client(), c.client(WithOwner(leases.Owner{Label: "successor"}))

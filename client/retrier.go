@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/coordd/coordd/internal/errs"
@@ -188,6 +189,8 @@ func canceledError(ctx context.Context, op string, lastErr error) error {
 		return cause
 	case lastErr == nil:
 		return fmt.Errorf("%s: %w", op, cause)
+	case strings.HasSuffix(lastErr.Error(), cause.Error()): //arch:error-text for wording only
+		return errs.Errorf(errors.Join(lastErr, cause), "%s: %v", op, lastErr)
 	default:
 		return errs.Errorf(errors.Join(lastErr, cause), "%s: %v: %v", op, lastErr, cause)
 	}

@@ -3,7 +3,6 @@ package arbiterqueue
 import (
 	"cmp"
 	"context"
-	"errors"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -24,7 +23,8 @@ const (
 	callRoundTrips, maxSlowCall = 10, 7 * time.Second
 )
 
-var errBusy = errors.New("too many calls for clients are waiting for the arbiter")
+var errBusy = errs.Errorf(nil,
+	"too many client requests are waiting for the arbiter; try again later or raise its capacity")
 
 // Limiter limits the calls of one member. It is safe for concurrent use.
 type Limiter struct {

@@ -179,7 +179,7 @@ func (q *waitQueue) seqRange() (first, last uint64) {
 
 // replace fails old and gives its position to c. The caller must hold mu.
 func (le *Lessor) replace(q *waitQueue, old, c *pendingAcquire) {
-	old.reply(leases.Grant{}, &leases.UnavailableError{Reason: "superseded by a retry of the same attempt"})
+	old.reply(leases.Grant{}, &leases.UnavailableError{Reason: "a retry of this request is waiting in its place"})
 	c.since, c.seq, c.waited, c.id, c.quota = old.since, old.seq, old.waited, old.id, old.quota
 	if q.proposed == old {
 		q.proposed = c // the result goes to the latest retry
