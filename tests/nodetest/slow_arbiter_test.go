@@ -244,13 +244,14 @@ func TestJobsSurviveAMemberThatFailsDuringATakeover(t *testing.T) {
 	}
 }
 
-// A takeover needs more requests for a shard that has not been created yet.
+// The first write of a register needs more requests than later ones, both in a bootstrap and in a takeover.
 func TestNewClusterWithDistantStoresSurvivesASiteLoss(t *testing.T) {
 	skipUnderRace(t)
 	cfg := ThreeClouds()
 	for i := range cfg.Stores {
-		cfg.Stores[i].Near, cfg.Stores[i].Far = 450*time.Millisecond, 450*time.Millisecond
+		cfg.Stores[i].Near, cfg.Stores[i].Far = 500*time.Millisecond, 500*time.Millisecond
 	}
+	cfg.EarlyRenewals = true
 	explore(t, scenario{config: cfg, cost: 10, run: func(c *Cluster) {
 		l := &loadTest{Cluster: c}
 		l.hold(100, 20, leases.DefaultTTL, 2, 3)

@@ -117,6 +117,10 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 		} else if found.Version != from {
 			return &arbiter.ConflictError{Key: key, From: from, Found: found}
 		}
+		// With distant stores, the check takes most of the caller's time, and would do so again in each retry.
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(s.ctx, s.cfg.Timeout())
+		defer cancel()
 	}
 	w.Replaces = floor.nonce
 	err := s.cfg.Store.CompareAndSwap(ctx, key, from, w)
@@ -305,9 +309,10 @@ func (s *Store) CreateShards(root authority.Root) error {
 			if s.floor(key).version > 0 {
 				return nil
 			}
-			if err := s.write(key, arbiter.Register{}, nil); !errors.Is(err, arbiter.ErrConflict) {
+			if err := s.write(key, arbiter.Register{}, nil); err != nil && !errors.Is(err, arbiter.ErrConflict) {
 				return err
 			}
+			s.advance(key, position{version: 1})
 			return nil
 		})
 		if err != nil {

@@ -3,6 +3,7 @@ package registers
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -140,6 +141,27 @@ func TestLostShardStaysLostWhenItsVersionCatchesUp(t *testing.T) {
 	want(t, load(t, s, shard), arbiter.ErrDamaged)
 	want(t, s.Err(), arbiter.ErrDamaged)
 	want(t, errors.Join(recoverAll(t, table), load(t, s, rootKey), load(t, s, shard), s.Err()), nil)
+}
+
+func TestCreateShardsResumesAfterFailures(t *testing.T) {
+	table := faulty.New(arbiter.NewMemory())
+	s := newStore(t, table)
+	want(t, putRoot(t, s, 1, 0, 1), nil)
+	root := s.root
+	root.Params.Shards.Count = 100
+	var allowed atomic.Int64 // writes in this pass
+	table.SetPlan(func(c faulty.Call) (fault faulty.Fault) {
+		if c.Swap && allowed.Add(-1) < 0 {
+			fault.Kind = faulty.Throttled
+		}
+		return fault
+	})
+	for range 10 {
+		allowed.Store(10)
+		want(t, s.CreateShards(root), arbiter.ErrUnreachable)
+	}
+	allowed.Store(1) // for the record that all exist
+	want(t, s.CreateShards(root), nil)
 }
 
 func TestRestartDoesNotHideARollback(t *testing.T) {
