@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	"github.com/hashicorp/raft"
 
@@ -51,30 +50,6 @@ func (h *healthChecker) checkGrants(probe bool) error {
 		return h.checkGrants(false)
 	}
 	return &leases.UnavailableError{Reason: "the leader at " + redirect.Leader + " is not serving"}
-}
-
-// certificatePoll is how often a member looks for a new certificate if it makes no connections.
-const certificatePoll = 5 * time.Second
-
-// watchCertificate logs reloads of the certificate, and each new problem with it. It sets certificate.
-func (h *healthChecker) watchCertificate() {
-	for last := h.cfg.TLS.Status(); !last.NotAfter.IsZero() && h.ctx.Err() == nil; {
-		h.certificate.Store(new(last))
-		h.pause(certificatePoll)
-		now := h.cfg.TLS.Status()
-		switch {
-		case now.Err != nil && last.Err == nil:
-			h.log.Error("the certificate is invalid, so new connections fail; replace its files", "err", now.Err)
-		case now.ReloadErr != nil &&
-			(last.ReloadErr == nil ||
-				now.ReloadErr.Error() != last.ReloadErr.Error()): //arch:error-text it avoids a repeated log line
-			h.log.Warn("cannot reload the certificate; using the previous one", "expires", now.NotAfter,
-				"err", now.ReloadErr)
-		case now.ReloadErr == nil && (last.ReloadErr != nil || !now.NotAfter.Equal(last.NotAfter)):
-			h.log.Info("reloaded the certificate", "expires", now.NotAfter)
-		}
-		last = now
-	}
 }
 
 // security describes the member's certificate and policy for status, or is nil for plaintext. It reads

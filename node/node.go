@@ -118,7 +118,7 @@ func (n *Node) start(ctx context.Context) error {
 	}
 	n.loops.Go(n.members.run)
 	n.loops.Go(n.links.run)
-	n.loops.Go(n.health.watchCertificate)
+	n.loops.Go(n.certificates.run)
 	n.loops.Go(func() { n.cfg.Policy.Run(n.ctx, n.log) })
 	n.syncer.Run(&n.loops)
 	n.loops.Go(func() {

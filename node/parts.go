@@ -29,28 +29,29 @@ type parts struct {
 	domains    *domains.Manager
 	runs       *runstore.Store
 
-	local       *localMember
-	lessors     *lessorManager
-	quorum      *quorumChecker
-	backend     *localBackend
-	router      *router
-	watches     *watchMonitor
-	prober      *prober
-	links       *linkChecker
-	joiner      *joiner
-	members     *membership
-	levels      *levelNegotiator
-	reporter    *reporter
-	health      *healthChecker
-	listeners   *listeners
-	authority   *authorityAdmin
-	admin       *adminServer
-	peers       *peerServer
-	cluster     *domainCluster
-	syncMembers *syncMembership
-	tokens      *tokenVerifier
-	journal     *journal
-	floors      *floorKeeper
+	local        *localMember
+	lessors      *lessorManager
+	quorum       *quorumChecker
+	backend      *localBackend
+	router       *router
+	watches      *watchMonitor
+	prober       *prober
+	links        *linkChecker
+	joiner       *joiner
+	members      *membership
+	levels       *levelNegotiator
+	reporter     *reporter
+	health       *healthChecker
+	certificates *certificateWatcher
+	listeners    *listeners
+	authority    *authorityAdmin
+	admin        *adminServer
+	peers        *peerServer
+	cluster      *domainCluster
+	syncMembers  *syncMembership
+	tokens       *tokenVerifier
+	journal      *journal
+	floors       *floorKeeper
 }
 
 // newParts allocates the parts before it fills them in, because some of them refer to each other.
@@ -138,6 +139,7 @@ func (p *parts) connect(e *env) {
 	*p.health = healthChecker{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
 	}
+	p.certificates = &certificateWatcher{env: e, dir: p.dir, local: p.local, driver: p.driver}
 	*p.listeners = listeners{
 		env: e, local: p.local, links: p.links, backend: p.backend, router: p.router, syncer: p.syncer, runs: p.runs,
 		health: p.health, reporter: p.reporter, admin: p.admin, peers: p.peers, authorizer: p.authorizer,

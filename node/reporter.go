@@ -250,6 +250,9 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 		m.Release, m.MaxFeatureLevel, m.security = e.Release, e.MaxLevel, e.Security
 		if cause, failed := rp.prober.tlsErrors.Load(e.Address); failed && !alive {
 			m.TLSError = cause.(string)
+		} else if alive && e.CertificateEndsBefore(time.Now()) { // it answers probes only on connections that are open
+			m.Reachable, m.TLSError = false, "its certificate or CA expired on "+
+				time.UnixMilli(e.Security.GetCertificateExpiresUnixMs()).UTC().Format(time.RFC3339)
 		}
 	}
 	switch {

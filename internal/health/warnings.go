@@ -63,7 +63,7 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 		}
 	}
 	if names := v.names(func(m member) bool { return m.Reachable && m.CertificateExpiresUnixMs != 0 }); names != "" {
-		add(fmt.Sprintf("a certificate or CA of %s expires soon, the first on %s", names,
+		add(fmt.Sprintf("a certificate or CA of %s expires soon or has expired (first expiry: %s)", names,
 			time.UnixMilli(slices.Min(expiries)).UTC().Format(time.RFC3339)),
 			"replace it; a member with an expired one accepts no new connections")
 	}

@@ -126,6 +126,12 @@ func (d *Directory) RecordContact(n *peerv1.Node, change func(*Peer)) {
 	d.closeUnused(before)
 }
 
+// CertificateEndsBefore reports whether the peer has warned that its certificate or a CA expires before t.
+func (e Peer) CertificateEndsBefore(t time.Time) bool {
+	ms := e.Security.GetCertificateExpiresUnixMs()
+	return ms != 0 && time.UnixMilli(ms).Before(t)
+}
+
 // Get returns a server's entry, or false if it is unknown.
 func (d *Directory) Get(id string) (Peer, bool) {
 	d.mu.Lock()

@@ -1,0 +1,76 @@
+package node
+
+import (
+	"context"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/coordd/coordd/node/internal/directory"
+	"github.com/coordd/coordd/node/internal/raftgroup"
+)
+
+// certificatePoll is how often a member looks for a new certificate if it makes no connections.
+const certificatePoll = 5 * time.Second
+
+// certificateWatcher reacts to changes of the member's certificate.
+type certificateWatcher struct {
+	*env
+	dir    *directory.Directory
+	local  *localMember
+	driver *authorityDriver
+}
+
+// run logs reloads of the certificate, and each new problem with it. It sets env.certificate.
+func (w *certificateWatcher) run() {
+	for last := w.cfg.TLS.Status(); !last.NotAfter.IsZero() && w.ctx.Err() == nil; {
+		w.certificate.Store(new(last))
+		w.pause(certificatePoll)
+		now := w.cfg.TLS.Status()
+		switch {
+		case now.Err != nil && last.Err == nil:
+			w.log.Error("the certificate is invalid, so new connections fail; replace its files", "err", now.Err)
+		case now.ReloadErr != nil &&
+			(last.ReloadErr == nil ||
+				now.ReloadErr.Error() != last.ReloadErr.Error()): //arch:error-text it avoids a repeated log line
+			w.log.Warn("cannot reload the certificate; using the previous one", "expires", now.NotAfter,
+				"err", now.ReloadErr)
+		case now.ReloadErr == nil && (last.ReloadErr != nil || !now.NotAfter.Equal(last.NotAfter)):
+			w.log.Info("reloaded the certificate", "expires", now.NotAfter)
+		}
+		if last = now; now.Err != nil {
+			w.stepDown()
+		}
+	}
+}
+
+// stepDown transfers leadership, because Raft's open connections would let this member lead although no client can
+// connect to it. A new leader must dial a majority. If their certificates are about to expire too, the holders are
+// safer on the connections that they have.
+func (w *certificateWatcher) stepDown() {
+	g := w.local.raftGroup()
+	if g == nil || g.Raft.State() != raft.Leader {
+		return
+	}
+	var valid []raft.Server
+	servers := g.Servers()
+	for _, s := range servers {
+		e, alive := w.dir.Alive(string(s.ID))
+		if alive && s.Suffrage == raft.Voter && !e.CertificateEndsBefore(time.Now().Add(time.Hour)) {
+			valid = append(valid, s)
+		}
+	}
+	if len(valid) <= raftgroup.Voters(servers)/2 {
+		return
+	}
+	for _, s := range valid {
+		if e, _ := w.dir.Get(string(s.ID)); w.driver.checkSuccessor(e) == nil {
+			w.log.Warn("transferring leadership, because the certificate is invalid", "to", e.Name)
+			ctx, cancel := context.WithTimeout(w.ctx, certificatePoll)
+			err := g.TransferLeadership(ctx, s)
+			if cancel(); err == nil {
+				return
+			}
+		}
+	}
+}
