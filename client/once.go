@@ -132,8 +132,8 @@ func (c *Client) AbandonRun(ctx context.Context, l *Lease, key string, cause err
 	c.log.Debug("abandoned a run", "lease", l.Name(), "key", key, "err", err)
 }
 
-// FinishRun records the result of an attempt from StartRun. It retries until ctx ends. It fails with
-// leases.ErrNotHeld if a later attempt has started.
+// FinishRun records the result of an attempt from StartRun. It retries until ctx ends, even if a
+// policy denies the call. It fails with leases.ErrNotHeld if a later attempt has started.
 func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result runs.Result) (runs.Run, error) {
 	b, err := c.Runs()
 	if err != nil {
@@ -141,7 +141,11 @@ func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result r
 	}
 	return withSlowRetry(ctx, c, fmt.Sprintf("record the result of key %q", run.Key),
 		func(ctx context.Context) (runs.Run, error) {
-			return b.Finish(ctx, l.holderOf(run.Key), run.Attempt, result)
+			finished, err := b.Finish(ctx, l.holderOf(run.Key), run.Attempt, result)
+			if errors.Is(err, leases.ErrDenied) { // the start was allowed, and giving up would repeat the work
+				err = errs.Errorf(leases.ErrUnavailable, "%v", err)
+			}
+			return finished, err
 		})
 }
 

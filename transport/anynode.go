@@ -49,6 +49,7 @@ func isFinalForWrite(err error) bool {
 func (c *Conn) callAnyNode(ctx context.Context, q anyNodeCall) error {
 	s := c.newAnyNodeSearch()
 	s.timeout, s.fullDeadline, s.long = q.timeout, q.fullDeadline, q.long
+	s.askAll = !c.isNew() // members load a new policy one by one
 	var final, unknown error
 	_, err := c.walk(ctx, s, func(ctx context.Context, l *link, _ *search) error {
 		err := c.verifyCluster(ctx, l) // check first, to avoid writing to another cluster
@@ -57,7 +58,7 @@ func (c *Conn) callAnyNode(ctx context.Context, q anyNodeCall) error {
 				unknown = err
 			}
 		}
-		if err == nil || q.final(err) {
+		if err == nil || q.final(err) && !isAccessError(err) {
 			if other := c.verifyCluster(ctx, l); other != nil { // the link may have reconnected meanwhile
 				return other
 			}

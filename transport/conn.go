@@ -335,5 +335,5 @@ func (c *Conn) sessionEnded(s *session, err error) {
 	}
 	c.mu.Unlock()
 	c.cfg.Log.Debug("session ended", "node", s.info.Node, "addr", s.link.addr, "err", err)
-	c.releaseLink(s.link, s.link.needsRedial(redial))
+	c.releaseLink(s.link, s.link.needsRedial(redial) || policyChanged(err) && c.hasOldName(s.link))
 }

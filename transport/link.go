@@ -54,6 +54,7 @@ type link struct {
 	cc           *grpc.ClientConn
 	conn         atomic.Pointer[net.Conn] // from the latest dial
 	lastErr      atomic.Pointer[error]
+	name         atomic.Pointer[string] // in the client's certificate at the latest dial
 	dials        atomic.Uint64
 	verifiedDial atomic.Uint64 // value of dials when the cluster ID was last verified
 	created      time.Time
@@ -89,6 +90,7 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration, ticket *atomic.
 		l.dials.Add(1)
 		l.accepted.Store(false)
 		l.queuedAt.Store(nil)
+		l.name.Store(new(t.commonName()))
 		l.unansweredSince.CompareAndSwap(nil, new(time.Now()))
 		if latest := ticket.Load(); latest != nil {
 			ctx = mux.WithTicket(ctx, *latest)
@@ -354,6 +356,13 @@ func (c *Conn) suspect(l *link) bool {
 	defer c.mu.Unlock()
 	quiet := time.Since(l.created)-time.Duration(l.lastRead.Load()) >= redialAfter
 	return quiet || c.mayBalance(l.addr) && (c.reconnect.estimate == 0 || l.timeouts.Load() != 1)
+}
+
+// hasOldName reports whether the client's certificate has another name than when l connected. Members then
+// apply the wrong policy rules. A mere renewal is not worth a handshake.
+func (c *Conn) hasOldName(l *link) bool {
+	name := l.name.Load()
+	return name != nil && *name != c.cfg.TLS.commonName()
 }
 
 // needsRedial reports whether l should be replaced. A new link resolves the host name again and

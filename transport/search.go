@@ -39,6 +39,8 @@ type search struct {
 	fullDeadline bool          // do not reserve part of the deadline for later addresses
 	long         bool          // reserve only half of it at first
 	slow         bool          // a connected node may use arbiterTimeout while it passes its probes
+	askAll       bool          // a denial ends the search only if no other node accepts the call
+	denial       error         // the latest one, with askAll
 	queue        []string      // addresses still to try, in order
 	discovered   []string      // member addresses that are not configured
 	spare        []string      // those still to try, after the queue
@@ -362,7 +364,11 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 				c.rebalance(l, 0) // this member may be cut off from the others
 			}
 		}
-		c.releaseLink(l, err != nil && l.needsRedial(contextDone(try) && c.suspect(l)))
+		redial := err != nil && l.needsRedial(contextDone(try) && c.suspect(l))
+		if errors.Is(err, leases.ErrDenied) && c.hasOldName(l) {
+			err, redial = errs.Errorf(leases.ErrUnavailable, "%v", err), true
+		}
+		c.releaseLink(l, redial)
 		f := failure{addr: addr, err: err, responded: connected && !contextDone(try)}
 		f.timedOut = skip > 0 || contextDone(try) && errors.Is(err, leases.ErrUnavailable) && l.lastErr.Load() == nil
 		done()
@@ -370,7 +376,9 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			// a token has worked, and the next may just be late
 			return "", errs.Errorf(leases.ErrUnavailable, "%v", err)
 		}
-		if isAccessError(err) {
+		if s.askAll && errors.Is(err, leases.ErrDenied) {
+			s.denial = err
+		} else if isAccessError(err) {
 			return "", err // the next search starts elsewhere, in case only this member's policy differs
 		}
 		if err == nil || leases.IsClientLimit(err) { // asking other members would cost handshakes
@@ -383,7 +391,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 	if c.ctx.Err() != nil {
 		return "", errConnClosed
 	}
-	return "", c.searchError(s)
+	return "", cmp.Or(s.denial, c.searchError(s))
 }
 
 // newSearch starts at the last known serving node or delegate. That hint is used only once. A search

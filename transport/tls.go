@@ -81,6 +81,14 @@ func (t *TLS) Status() CertificateStatus {
 	return CertificateStatus{t.pair.loaded.Leaf, first.NotAfter, expiring, err, t.pair.readErr}
 }
 
+// commonName returns the name by which a policy knows the certificate from LoadTLS, or "".
+func (t *TLS) commonName() string {
+	if leaf := t.Status().Leaf; leaf != nil {
+		return leaf.Subject.CommonName
+	}
+	return ""
+}
+
 // DeriveKey returns 32 secret bytes that depend only on label and the private key in use (HKDF, RFC 5869).
 // It returns nil if t is nil or was not made by LoadTLS.
 func (t *TLS) DeriveKey(label string) []byte {

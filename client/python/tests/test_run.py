@@ -27,6 +27,20 @@ def test_completed_key_is_skipped(proxy: Proxy, name: str) -> None:
         assert not second.run_once("day 2", calls.append).skipped
 
 
+def test_run_outlasts_a_denial(proxy: Proxy, name: str) -> None:
+    def deny(path: str, times: int) -> None:
+        proxy.rules[path] = lambda _, forward: (
+            error(403, "PERMISSION_DENIED") if len(proxy.sent(path)) <= times else forward()
+        )
+
+    deny("run/start", 2)
+    deny("run/finish", 7)
+    assert coordd.Client(proxy.url).run(name, print, key="k").outcome == "completed"
+    deny("run/start", 100)
+    with pytest.raises(coordd.AccessDenied):
+        coordd.Client(proxy.url).run(name, never, key="other")
+
+
 def test_runs_reads_every_page(client: coordd.Client, name: str) -> None:
     keys = [f"day {i}" for i in range(101)]
     with client.lease(name) as lease:

@@ -219,7 +219,7 @@ class Lease:
     def _call(
         self, path: str, body: Json | None, purpose: str, timeout: float | None = None, after_expiry: bool = False
     ) -> Json:
-        """Make a call as the holder."""
+        """Make a call as the holder. With after_expiry, neither the deadline nor a denial ends it."""
 
         def final(err: Error) -> bool:
             if err.code == "GRACE":  # the call needs a reclaim first
@@ -234,7 +234,14 @@ class Lease:
 
         try:
             return self._transport.call(
-                path, body, purpose=purpose, timeout=timeout, check=check, final=final, redial_after=REDIAL_AFTER
+                path,
+                body,
+                purpose=purpose,
+                timeout=timeout,
+                check=check,
+                final=final,
+                redial_after=REDIAL_AFTER,
+                max_denials=math.inf if after_expiry else MAX_DENIED_DIALS,
             ).body
         except LeaseLost as err:
             if err.code:

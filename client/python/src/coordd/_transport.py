@@ -128,6 +128,7 @@ class Transport:
         patient_until: float | None = None,
         urgent_from: float = math.inf,
         redial_after: float = math.inf,
+        max_denials: float = 0,
         tick: float = TICK,
     ) -> Response:
         """Repeat an idempotent request until a member accepts or definitely rejects it.
@@ -142,6 +143,7 @@ class Transport:
         After urgent_from, they dial a load balancer more often, and cancel no request: check must end them soon.
         A slow call also asks its standby, one request at a time and whatever the other members do.
         redial_after replaces resend_after while a load balancer leaves a TLS handshake unanswered.
+        Up to max_denials denials are retried, because members load a new policy one by one.
         """
         at_standby: Request | None = None
         standby_due = now() + STANDBY_INTERVALS * resend_after if standby else math.inf
@@ -216,7 +218,9 @@ class Transport:
                     if refusals:
                         self.start_discovery()
                     return Response(result, request.sent)
-                if not self._is_transient(result) or final(result):
+                if result.code == "PERMISSION_DENIED" and max_denials > 0:
+                    max_denials -= 1
+                elif not self._is_transient(result) or final(result):
                     denied = isinstance(result, AccessDenied) and patient_until is not None
                     self._preferred = self._after(request.member) if denied else request.member
                     self._has_worked |= isinstance(result, (Held, LeaseLost))

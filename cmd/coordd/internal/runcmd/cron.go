@@ -15,6 +15,8 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -82,20 +84,26 @@ func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 	start := clock.System().Now()
 	var announced time.Time
 	for lastWarning := ""; !s.stopping; {
+		warn := func(warning string) {
+			if warning != "" && warning != lastWarning {
+				s.warnf("%s", warning)
+			}
+			lastWarning = warning
+		}
 		listed, err := s.setSchedule(ctx, c)
 		if err == nil {
 			s.connectEarly(ctx, c)
 		}
 		if s.stopping {
 			break
+		} else if errors.Is(err, leases.ErrDenied) && !announced.IsZero() { // the policy has allowed this job
+			warn(cli.OneLine(err) + "; retrying")
+			s.sleepUntil(time.Now().Add(deniedInterval))
+			continue
 		} else if err != nil {
 			return err
 		}
-		warning := listed.Warning()
-		if warning != "" && warning != lastWarning {
-			s.warnf("%s", warning)
-		}
-		lastWarning = warning
+		warn(listed.Warning())
 		now := time.Now()
 		s.plan.observe(listed, now, clock.System().Now().Sub(start))
 		due, at := s.plan.next(now)
@@ -118,6 +126,9 @@ func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 
 // connectInterval is how often an idle scheduler calls connectEarly until that succeeds.
 const connectInterval = time.Minute
+
+// deniedInterval is how often a scheduler asks again while a changed policy denies its job.
+const deniedInterval = 5 * time.Second
 
 // connectEarly opens the first session, or a cluster that fills up later would refuse the first run as a new
 // client. Only that run reports a failure.
@@ -150,14 +161,14 @@ func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.
 			s.infof("cron %s: completed key %q", s.name, s.once.key)
 		}
 	case s.stopping && (t.outcome == failed || t.outcome == interrupted),
-		t.outcome == notStarted && (code == cli.ExitUsage || code == cli.ExitDenied):
+		t.outcome == notStarted && code == cli.ExitUsage:
 		return t.err
 	case code == 128+int(unix.SIGPIPE) && isBrokenPipe(os.Stdout):
 		return t.err // every attempt would end the same way
 	case t.outcome == held:
 		s.infof("cron %s: key %q is still waiting for the lease; see coordd lease get %[1]s", s.name, s.once.key)
 		s.plan.fail(due, 0, time.Now())
-	case errors.Is(t.err, runs.ErrRecordsLost):
+	case errs.IsAny(t.err, runs.ErrRecordsLost, errKeyRefused):
 		s.warnf("cron %s: cannot start key %q: %s", s.name, s.once.key, cli.OneLine(t.err))
 		s.plan.postpone(due, time.Now())
 	case !s.stopping:
@@ -181,6 +192,9 @@ func isBrokenPipe(f *os.File) bool {
 	return err == nil && fds[0].Revents&(unix.POLLERR|unix.POLLHUP) != 0
 }
 
+// errKeyRefused means that the cluster rejected a key, as when the schedule changed during the wait for the lease.
+var errKeyRefused = errors.New("key refused")
+
 // startWithinLimits is Client.StartRun within the plan's limits. The lease keeps other
 // schedulers from starting an attempt between the two calls.
 func (s *scheduler) startWithinLimits(
@@ -191,7 +205,11 @@ func (s *scheduler) startWithinLimits(
 	}
 	run, started, err := c.StartRun(ctx, lease, s.once.key, true)
 	if errors.Is(err, runs.ErrNotRetried) && run.Attempt < s.plan.maxAttempts {
-		return c.StartRun(ctx, lease, s.once.key, false)
+		run, started, err = c.StartRun(ctx, lease, s.once.key, false)
+	}
+	if cli.ExitCode(err) == cli.ExitUsage {
+		cause, _ := errs.Split(err)
+		err = errs.Errorf(errKeyRefused, "%s", cause)
 	}
 	return run, started, err
 }

@@ -194,7 +194,11 @@ func (j *job) recordResult(c *client.Client, lease *client.Lease, code int) erro
 		select {
 		case err := <-done:
 			if err != nil {
-				err = fmt.Errorf("run %s: the next run of this key may be a retry: %w", j.name, err)
+				err = fmt.Errorf(
+					"run %s: the result is not recorded, so the next run of this key may be a retry: %w",
+					j.name,
+					err,
+				)
 			}
 			return err
 		case <-lost:

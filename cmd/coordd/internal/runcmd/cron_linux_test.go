@@ -1,0 +1,81 @@
+package runcmd
+
+import (
+	"context"
+	"os"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/spf13/pflag"
+	"golang.org/x/sys/unix"
+
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
+	"github.com/coordd/coordd/internal/testing/tier"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+	"github.com/coordd/coordd/node"
+)
+
+// refusingNode rejects the first two starts, and one call of SetSchedule between them.
+type refusingNode struct {
+	*node.Node
+	starts         atomic.Int32
+	deniedSchedule atomic.Bool
+}
+
+type refusingRuns struct {
+	runs.Backend
+	n *refusingNode
+}
+
+func (n *refusingNode) Runs() runs.Backend { return refusingRuns{n.Node.Runs(), n} }
+
+func (r refusingRuns) Start(ctx context.Context, h runs.Holder, noRetry bool) (runs.Run, bool, error) {
+	switch r.n.starts.Add(1) {
+	case 1:
+		return runs.Run{}, false, leases.ErrDenied
+	case 2:
+		return runs.Run{}, false, leases.Invalidf("key", h.Key, "a time of the new schedule")
+	}
+	return r.Backend.Start(ctx, h, noRetry)
+}
+
+func (r refusingRuns) SetSchedule(ctx context.Context, lease string, s *runs.Schedule) (runs.Job, error) {
+	if r.n.starts.Load() == 1 && !r.n.deniedSchedule.Swap(true) {
+		return runs.Job{}, leases.ErrDenied
+	}
+	return r.Backend.SetSchedule(ctx, lease, s)
+}
+
+func TestCronOutlastsChangesOfThePolicyAndTheSchedule(t *testing.T) {
+	tier.Require(t, tier.Integration)
+	var stderr syncbuf.Buffer
+	s := &scheduler{job: job{name: "job", argv: []string{"true"}, stderr: &stderr, signals: make(chan os.Signal, 1)}}
+	s.path, _ = lookPath("true")
+	s.register(pflag.NewFlagSet("cron", pflag.PanicOnError))
+	s.schedule.expr = "* * * * * *"
+	if err := s.validate(s.name, func(flag string) bool { return flag == "schedule" }); err != nil {
+		t.Fatal(err)
+	}
+	s.plan = plan{schedule: s.schedule.Schedule, maxAttempts: 5, retryDelay: time.Minute}
+	s.startAttempt = s.startWithinLimits
+	c := client.New(&refusingNode{Node: startNode(t)})
+	defer c.Close(t.Context())
+	ended := make(chan error, 1)
+	go func() { ended <- s.loop(t.Context(), c) }()
+	tick, end := time.Tick(10*time.Millisecond), time.After(time.Minute)
+	for !strings.Contains(stderr.String(), "completed key") {
+		select {
+		case <-tick:
+		case err := <-ended:
+			t.Fatalf("the scheduler ended with %v after %q", err, stderr.String())
+		case <-end:
+			t.Fatalf("no key was completed: %q", stderr.String())
+		}
+	}
+	s.signals <- unix.SIGTERM
+	<-ended
+}

@@ -1,0 +1,95 @@
+package node_test
+
+import (
+	"context"
+	"errors"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/pki"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+	"github.com/coordd/coordd/node"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+)
+
+// allowOnly returns rules that let the subject acquire a name.
+func allowOnly(subject, name string) string {
+	return "\n  - {subjects: [" + subject + "], names: [" + name + "], verbs: [acquire]}"
+}
+
+func TestRunOutlastsAWrongPolicy(t *testing.T) {
+	t.Parallel()
+	table := arbiter.NewMemory()
+	s := startSecured(
+		t,
+		3,
+		allowCerts,
+		func(cfg *node.Config) { cfg.Arbiter, cfg.Join, cfg.Bootstrap = table, nil, false },
+	)
+	follower, ctx := s.follower(), timeout(t)
+	c := s.dial(s.cert("job"), follower)
+	l := must(c.Acquire(ctx, "a"))
+	records := must(c.Runs())
+	must(records.Jobs(ctx, "")) // later calls start at the follower
+	s.reload(follower, "", allowOnly("cert:other", "a"))
+	run, _, err := c.StartRun(ctx, l, "key", false)
+	if err != nil {
+		t.Fatalf("with one wrong policy: %v", err)
+	}
+
+	for _, n := range s.nodes {
+		s.reload(n, "", allowOnly("cert:job", "b"))
+	}
+	if _, _, err := c.StartRun(ctx, l, "other", false); !errors.Is(err, leases.ErrDenied) {
+		t.Errorf("with three wrong policies: got %v, want a denial", err)
+	}
+	short, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
+	defer cancel()
+	if _, err := c.FinishRun(short, l, run, runs.Result{}); !errors.Is(err, context.DeadlineExceeded) {
+		t.Errorf("got %v, want retries until the deadline", err)
+	}
+	s.reload(follower, "", allowCerts)
+	must(c.FinishRun(ctx, l, run, runs.Result{}))
+}
+
+func TestClientsPresentARenamedCertificate(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 1, allowCerts)
+	used, renamed := must(pki.Client(s.dir, "old", time.Hour)), must(pki.Client(s.dir, "new", time.Hour))
+	holder, reader, ctx := s.dial(loadFiles(used), s.nodes[0]), s.dial(loadFiles(used), s.nodes[0]), timeout(t)
+	l := must(holder.Acquire(ctx, "a", client.WithTTL(4*time.Second)))
+	must(reader.Get(ctx, "a"))
+	if err := errors.Join(os.Rename(renamed.Cert, used.Cert), os.Rename(renamed.Key, used.Key)); err != nil {
+		t.Fatal(err)
+	}
+	s.reload(s.nodes[0], "", allowOnly("cert:new", "a")+allowOnly("cert:old", "b"))
+	if _, err := reader.Get(ctx, "a"); err != nil {
+		t.Error(err)
+	}
+	later := l.Deadline().Add(2 * time.Second)
+	eventually(t, "the lease is renewed or lost", func() bool { return later.Before(l.Deadline()) || l.Err() != nil })
+	if err := l.Err(); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestLeaderWithAnExpiredCertificateStepsDown(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 3, allowCerts)
+	leader, follower := serving(t, s.nodes), s.follower()
+	c := s.dial(s.cert("job"), follower)
+	must(pki.Member(s.dir, leader.Status().Node, -time.Second))
+	if _, err := c.Acquire(timeout(t), "a"); err != nil {
+		t.Fatal(err)
+	}
+	api := coorddv1.NewCoorddClient(s.grpc(s.member("admin"), follower))
+	eventually(t, "status counts the member as down", func() bool {
+		r, _ := api.Status(timeout(t), &coorddv1.StatusRequest{Verdict: true})
+		return r.GetVerdict().GetHealth() == "DEGRADED" && strings.Contains(r.Verdict.String(), "expired on")
+	})
+}
