@@ -133,7 +133,9 @@ func (c *Client) AbandonRun(ctx context.Context, l *Lease, key string, cause err
 }
 
 // FinishRun records the result of an attempt from StartRun. It retries until ctx ends, even if a
-// policy denies the call. It fails with leases.ErrNotHeld if a later attempt has started.
+// policy denies the call, because the work would otherwise be repeated.
+//
+// It fails with leases.ErrNotHeld if a later attempt has started.
 func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result runs.Result) (runs.Run, error) {
 	b, err := c.Runs()
 	if err != nil {
@@ -142,7 +144,8 @@ func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result r
 	return withSlowRetry(ctx, c, fmt.Sprintf("record the result of key %q", run.Key),
 		func(ctx context.Context) (runs.Run, error) {
 			finished, err := b.Finish(ctx, l.holderOf(run.Key), run.Attempt, result)
-			if errors.Is(err, leases.ErrDenied) { // the start was allowed, and giving up would repeat the work
+			// The start was accepted, so unless an argument is wrong, a member is misconfigured.
+			if _, argument := errors.AsType[*leases.InvalidError](err); errors.Is(err, leases.ErrInvalid) && !argument {
 				err = errs.Errorf(leases.ErrUnavailable, "%v", err)
 			}
 			return finished, err

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -332,7 +333,7 @@ func (a *authorityDriver) load() (fresh bool) {
 		err = a.markUsed()
 	}
 	a.metrics.observeArbiterCall("load", sent, err)
-	refused := errors.Is(err, arbiter.ErrNotInitialized) || errors.Is(err, arbiter.ErrNameUsed) // report logs these
+	refused := errs.IsAny(err, arbiter.ErrNotInitialized, arbiter.ErrNameUsed, errOtherCluster) // report logs these
 	if failed := err != nil && !errors.Is(err, arbiter.ErrDamaged); a.unreachable.Swap(failed) != failed {
 		if !failed {
 			a.log.Info("arbiter is reachable again")
@@ -369,8 +370,40 @@ func (a *authorityDriver) checkBootstrap() (root arbiter.Register, _ error) {
 		if root, err := a.store.Load(ctx, a.key); err != nil || root.Version > 0 {
 			return root, err
 		}
+	} else if refused == nil {
+		refused = a.checkOtherClusters()
 	}
 	return root, refused
+}
+
+// errOtherCluster means that the node seems to have the wrong arbiter name.
+var errOtherCluster = errs.Errorf(arbiter.ErrUnreachable, "member of another cluster")
+
+// checkOtherClusters fails if a running cluster in the same arbiter has a member with this node's name and address.
+// Its new clients would otherwise reach an empty cluster here, and repeat its jobs.
+func (a *authorityDriver) checkOtherClusters() error {
+	ctx, cancel := a.callContext()
+	names, err := arbiter.Clusters(ctx, a.cfg.Arbiter)
+	cancel()
+	for _, name := range names {
+		ctx, cancel := a.callContext()
+		reg, _ := a.arbiter.Load(ctx, authority.RootKey(name)) // this node may have no right to read it
+		cancel()
+		root, _ := authority.DecodeRoot(reg.Data)
+		isSelf := func(m authority.Member) bool { return m.Name == a.cfg.Name && m.Address == a.cfg.Advertise }
+		isRunning := func(m authority.Member) bool {
+			resp, _ := a.joiner.prober.hello(m.Address)
+			cluster, _ := parseID(resp.GetCluster())
+			return cluster == root.Cluster
+		}
+		if name != a.cfg.ArbiterName && slices.ContainsFunc(root.Members, isSelf) &&
+			slices.ContainsFunc(root.Members, isRunning) {
+			return errs.Errorf(errOtherCluster,
+				"%s is a member of the running cluster %q, so it does not create %q; correct --arbiter-name",
+				a.cfg.Name, name, a.cfg.ArbiterName)
+		}
+	}
+	return err
 }
 
 // markUsed precedes the first use of a root register, so that its deletion cannot look like a new cluster.

@@ -45,22 +45,27 @@ func (w *certificateWatcher) run() {
 }
 
 // stepDown transfers leadership, because Raft's open connections would let this member lead although no client can
-// connect to it. A new leader must dial a majority. If their certificates are about to expire too, the holders are
-// safer on the connections that they have.
+// connect to it. A new leader must dial a majority. Without one, the member disconnects, so that the others take over
+// through the arbiter. If their certificates are about to expire too, holders are safer on the connections they have.
 func (w *certificateWatcher) stepDown() {
 	g := w.local.raftGroup()
 	if g == nil || g.Raft.State() != raft.Leader {
 		return
 	}
 	var valid []raft.Server
+	var mayTakeOver bool
 	servers := g.Servers()
 	for _, s := range servers {
 		e, alive := w.dir.Alive(string(s.ID))
 		if alive && s.Suffrage == raft.Voter && !e.CertificateEndsBefore(time.Now().Add(time.Hour)) {
-			valid = append(valid, s)
+			valid, mayTakeOver = append(valid, s), mayTakeOver || w.driver.inUse() && !e.NoArbiter
 		}
 	}
 	if len(valid) <= raftgroup.Voters(servers)/2 {
+		if mayTakeOver && w.driver.arbiterUsable() {
+			w.log.Warn("disconnecting from the other members, because the certificate is invalid")
+			w.gate.CloseMembers()
+		}
 		return
 	}
 	for _, s := range valid {

@@ -58,7 +58,11 @@ func (e *env) security() *peerv1.Security {
 	if e.cfg.TLS == nil {
 		return nil
 	}
-	s := &peerv1.Security{PolicyUnhealthy: !e.cfg.Policy.Healthy(), Revocations: e.cfg.Policy.Revocations()}
+	s := &peerv1.Security{
+		PolicyUnhealthy: !e.cfg.Policy.Healthy(),
+		Revocations:     e.cfg.Policy.Revocations(),
+		PolicyRules:     e.cfg.Policy.Rules(),
+	}
 	if cert := e.certificate.Load(); cert != nil && cert.Expiring {
 		s.CertificateExpiresUnixMs = cert.NotAfter.UnixMilli()
 	}

@@ -4,7 +4,9 @@ import (
 	"context"
 	"time"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/hedge"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
@@ -199,8 +201,15 @@ func ruleOf(ctx context.Context) string {
 }
 
 func (p *parts) newRunStore(e *env) *runstore.Store {
+	registers := func() (arbiter.Store, error) {
+		if _, adopted := p.local.adopted(); p.driver == nil && (adopted || p.local.identity().HasArbiter) {
+			const format = "%s has no arbiter, but its cluster does; start it with the others' --arbiter flags"
+			return nil, errs.Errorf(leases.ErrUnavailable, format, e.cfg.Name) // another member can serve the call
+		}
+		return p.driver.runArbiter()
+	}
 	return runstore.New(runstore.Config{
-		Arbiter: p.driver.runArbiter, Cluster: e.cfg.ArbiterName, Leases: runLeases{p.router, p.lessors},
+		Arbiter: registers, Cluster: e.cfg.ArbiterName, Leases: runLeases{p.router, p.lessors},
 		Retention: e.cfg.RunRetention, Now: time.Now,
 		LostIn: p.driver.runsLostIn, Floors: p.floors.runScope, AwaitFloors: p.floors.await, Rule: ruleOf,
 		Quota: func(ctx context.Context, lease string) *leases.Quota { return server.CallerOf(ctx).Quota(lease) },

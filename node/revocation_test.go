@@ -132,6 +132,8 @@ func TestStatusWarnsOfAFollowersCertificateAndPolicy(t *testing.T) {
 	await(name+" cannot reload the policy", 2)
 	must(pki.Member(s.dir, name, time.Minute))
 	await("CA of "+name+" expires soon", 3)
+	s.reload(follower, "", allowCerts+allowOnly("cert:other", "a"))
+	await("differ from those of "+name+", so", 2)
 }
 
 // Otherwise a member without a policy would accept revoked certificates unnoticed.

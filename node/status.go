@@ -120,6 +120,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			ArbiterRoundTripUs:       uint32(m.ArbiterRoundTrip.Microseconds()),
 			CertificateExpiresUnixMs: m.security.GetCertificateExpiresUnixMs(),
 			PolicyUnhealthy:          m.security.GetPolicyUnhealthy(), Revocations: m.security.GetRevocations(),
+			PolicyRules: m.security.GetPolicyRules(),
 		})
 	}
 	for _, d := range s.Domains {

@@ -49,7 +49,6 @@ func isFinalForWrite(err error) bool {
 func (c *Conn) callAnyNode(ctx context.Context, q anyNodeCall) error {
 	s := c.newAnyNodeSearch()
 	s.timeout, s.fullDeadline, s.long = q.timeout, q.fullDeadline, q.long
-	s.askAll = !c.isNew() // members load a new policy one by one
 	var final, unknown error
 	_, err := c.walk(ctx, s, func(ctx context.Context, l *link, _ *search) error {
 		err := c.verifyCluster(ctx, l) // check first, to avoid writing to another cluster

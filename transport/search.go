@@ -39,8 +39,7 @@ type search struct {
 	fullDeadline bool          // do not reserve part of the deadline for later addresses
 	long         bool          // reserve only half of it at first
 	slow         bool          // a connected node may use arbiterTimeout while it passes its probes
-	askAll       bool          // a denial ends the search only if no other node accepts the call
-	denial       error         // the latest one, with askAll
+	denial       error         // the latest one
 	queue        []string      // addresses still to try, in order
 	discovered   []string      // member addresses that are not configured
 	spare        []string      // those still to try, after the queue
@@ -229,7 +228,7 @@ func (s *search) nextStep(err error, responded bool) string {
 	return "check the nodes, their addresses and the network"
 }
 
-// isAccessError reports whether a member rejected the caller, as the others should too.
+// isAccessError reports whether a member rejected the caller.
 func isAccessError(err error) bool {
 	return errors.Is(err, leases.ErrDenied) || errors.Is(err, leases.ErrUnauthenticated)
 }
@@ -376,10 +375,10 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			// a token has worked, and the next may just be late
 			return "", errs.Errorf(leases.ErrUnavailable, "%v", err)
 		}
-		if s.askAll && errors.Is(err, leases.ErrDenied) {
-			s.denial = err
+		if errors.Is(err, leases.ErrDenied) {
+			s.denial = err // members load a new policy one by one, so another may allow the call
 		} else if isAccessError(err) {
-			return "", err // the next search starts elsewhere, in case only this member's policy differs
+			return "", err // the next search starts elsewhere, in case only this member's issuers differ
 		}
 		if err == nil || leases.IsClientLimit(err) { // asking other members would cost handshakes
 			return addr, err

@@ -84,10 +84,13 @@ func TestSearchMovesOnAfterAnAccessError(t *testing.T) {
 		defer serveOn(t, f.Host("n2"), &backend{})()
 		c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420", "n2:7420"}, Network: f.Host("client")})
 		defer c.Close()
-		for _, want := range []error{leases.ErrDenied, nil} {
-			if _, err := c.Open(t.Context(), leases.NewID(), "", nil); !errors.Is(err, want) {
-				t.Errorf("got %v, want %v", err, want)
-			}
+		if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err != nil {
+			t.Errorf("got %v, want a session at n2", err)
+		}
+		other := dial(t, transport.DialConfig{Addrs: []string{"n1:7420", "n3:7420"}, Network: f.Host("client")})
+		defer other.Close()
+		if _, err := other.Open(t.Context(), leases.NewID(), "", nil); !errors.Is(err, leases.ErrDenied) {
+			t.Errorf("with n3 down: got %v, want the denial", err)
 		}
 	})
 }

@@ -96,7 +96,7 @@ func (v view) verdict() *coorddv1.Verdict {
 		}
 		if m.TlsError != "" {
 			add(fmt.Sprintf("cannot connect to %s: %s", m.Name, m.TlsError),
-				"replace the certificate, or stop a revoked member and run coordd remove NAME")
+				"renew the certificate with coordd cert member, or stop a revoked member and run coordd remove NAME")
 		}
 	}
 	a := v.Authority
@@ -228,6 +228,8 @@ func (v view) outage() (cause, next string) {
 		return "no cluster yet" + state, "start all members that --join lists"
 	case v.Leader == "":
 		return "no leader" + v.quorum() + state, "check that a majority of the voters is running"
+	case v.isLeader() && v.Serving:
+		return "the leader cannot renew leases: " + v.RenewError, checkAgain
 	case v.isLeader():
 		return "the leader is not serving yet" + state, checkAgain
 	}

@@ -53,13 +53,9 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 	}
 
 	var expiries []int64
-	var lists []string
 	for _, m := range v.members {
 		if m.Reachable && m.CertificateExpiresUnixMs != 0 {
 			expiries = append(expiries, m.CertificateExpiresUnixMs)
-		}
-		if m.Reachable && m.Revocations != "" && !slices.Contains(lists, m.Revocations) {
-			lists = append(lists, m.Revocations)
 		}
 	}
 	if names := v.names(func(m member) bool { return m.Reachable && m.CertificateExpiresUnixMs != 0 }); names != "" {
@@ -70,11 +66,33 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 	if names := v.names(func(m member) bool { return m.Reachable && m.PolicyUnhealthy }); names != "" {
 		add(names+" cannot reload the policy, or cannot reach one of its issuers", "read the member's log")
 	}
-	if len(lists) > 1 {
-		add(fmt.Sprintf("the revoked list of %s differs from that of %s",
-			v.names(func(m member) bool { return m.Reachable && m.Revocations == lists[0] }),
-			v.names(func(m member) bool { return m.Reachable && slices.Contains(lists[1:], m.Revocations) })),
+	if some, others := v.disagree(member.GetRevocations); others != "" {
+		add(fmt.Sprintf("the revoked list of %s differs from that of %s", some, others),
 			"give every member the same revoked list, and send it SIGHUP")
 	}
+	if some, others := v.disagree(member.GetPolicyRules); others != "" {
+		add(
+			fmt.Sprintf(
+				"the policy rules of %s differ from those of %s, so a new leader may deny a holder",
+				some,
+				others,
+			),
+			"give every member the same rules, and send it SIGHUP",
+		)
+	}
 	return problems
+}
+
+// disagree names the reachable members that report the most common value, and those that report another.
+func (v view) disagree(value func(member) string) (most, others string) {
+	counts, common := map[string]int{}, ""
+	for _, m := range v.members {
+		if x := value(m); m.Reachable && x != "" {
+			if counts[x]++; counts[x] > counts[common] {
+				common = x
+			}
+		}
+	}
+	return v.names(func(m member) bool { return m.Reachable && value(m) == common }),
+		v.names(func(m member) bool { return m.Reachable && value(m) != "" && value(m) != common })
 }

@@ -97,12 +97,21 @@ func (g *Gate) newConn(conn net.Conn) *gatedConn {
 }
 
 // CloseRevoked closes the connections whose certificates are now revoked, and returns their number.
-func (g *Gate) CloseRevoked() (closed int) {
+func (g *Gate) CloseRevoked() int {
+	return g.closeIf(func(cert *x509.Certificate) bool { return g.checkRevoked(cert) != nil })
+}
+
+// CloseMembers closes the TLS connections to and from other members.
+func (g *Gate) CloseMembers() {
+	g.closeIf(func(cert *x509.Certificate) bool { return VerifyMember([][]*x509.Certificate{{cert}}) == nil })
+}
+
+func (g *Gate) closeIf(match func(*x509.Certificate) bool) (closed int) {
 	g.mu.Lock()
 	certs := maps.Clone(g.certs)
 	g.mu.Unlock()
 	for c, cert := range certs {
-		if g.checkRevoked(cert) != nil {
+		if match(cert) {
 			c.Close()
 			closed++
 		}

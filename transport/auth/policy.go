@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/x509"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -56,7 +57,7 @@ type version struct {
 	merged   cache[string, grants] // by subject
 	revoked  revocations
 
-	revokedDigest string
+	revokedDigest, rulesDigest string
 }
 
 type policyFile struct {
@@ -138,11 +139,20 @@ func (p *Policy) Reload(own ...*x509.Certificate) error {
 	if p.reloadFailed.Store(err != nil); err != nil {
 		return fmt.Errorf("policy %s: %w", p.file, err)
 	}
-	next.revokedDigest = next.revoked.digest()
+	rules, _ := json.Marshal(next.rules) // it holds only strings and numbers
+	next.revokedDigest, next.rulesDigest = next.revoked.digest(), digest(rules)
 	if p.current.Store(next); old != nil {
 		close(old.replaced)
 	}
 	return nil
+}
+
+// Rules returns a digest of the rules, for comparing members. It ignores comments and formatting.
+func (p *Policy) Rules() string {
+	if p == nil {
+		return digest(nil)
+	}
+	return p.current.Load().rulesDigest
 }
 
 // Healthy reports whether the last Reload succeeded and the last request to each issuer did too.

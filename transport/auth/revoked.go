@@ -59,7 +59,11 @@ func (p *Policy) Revocations() string {
 }
 
 func (r revocations) digest() string {
-	sum := sha256.Sum256(fmt.Appendf(nil, "%q", slices.Sorted(maps.Keys(r))))
+	return digest(fmt.Appendf(nil, "%q", slices.Sorted(maps.Keys(r))))
+}
+
+func digest(data []byte) string {
+	sum := sha256.Sum256(data)
 	return fmt.Sprintf("%x", sum[:4])
 }
 

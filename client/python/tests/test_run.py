@@ -27,7 +27,7 @@ def test_completed_key_is_skipped(proxy: Proxy, name: str) -> None:
         assert not second.run_once("day 2", calls.append).skipped
 
 
-def test_run_outlasts_a_denial(proxy: Proxy, name: str) -> None:
+def test_run_outlasts_a_denial(proxy: Proxy, cluster: Cluster, name: str) -> None:
     def deny(path: str, times: int) -> None:
         proxy.rules[path] = lambda _, forward: (
             error(403, "PERMISSION_DENIED") if len(proxy.sent(path)) <= times else forward()
@@ -39,6 +39,8 @@ def test_run_outlasts_a_denial(proxy: Proxy, name: str) -> None:
     deny("run/start", 100)
     with pytest.raises(coordd.AccessDenied):
         coordd.Client(proxy.url).run(name, never, key="other")
+    deny("acquire", 100)
+    assert coordd.Client([proxy.url, cluster.url]).run(name, print, key="new").outcome == "completed"
 
 
 def test_runs_reads_every_page(client: coordd.Client, name: str) -> None:

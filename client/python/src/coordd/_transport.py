@@ -143,8 +143,10 @@ class Transport:
         After urgent_from, they dial a load balancer more often, and cancel no request: check must end them soon.
         A slow call also asks its standby, one request at a time and whatever the other members do.
         redial_after replaces resend_after while a load balancer leaves a TLS handshake unanswered.
-        Up to max_denials denials are retried, because members load a new policy one by one.
+        Members load a new policy one by one, so a denial is retried at the others, or max_denials times.
         """
+        if patient_until is None:  # a renewal has its own retries
+            max_denials = max(max_denials, len(self._configured) - 1)
         at_standby: Request | None = None
         standby_due = now() + STANDBY_INTERVALS * resend_after if standby else math.inf
         deadline = now() + (self.timeout if timeout is None else timeout)

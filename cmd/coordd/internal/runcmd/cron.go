@@ -161,7 +161,7 @@ func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.
 			s.infof("cron %s: completed key %q", s.name, s.once.key)
 		}
 	case s.stopping && (t.outcome == failed || t.outcome == interrupted),
-		t.outcome == notStarted && code == cli.ExitUsage:
+		t.outcome == notStarted && code == cli.ExitUsage && !s.accepted.Load():
 		return t.err
 	case code == 128+int(unix.SIGPIPE) && isBrokenPipe(os.Stdout):
 		return t.err // every attempt would end the same way

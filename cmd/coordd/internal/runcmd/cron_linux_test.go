@@ -19,16 +19,39 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// refusingNode rejects the first two starts, and one call of SetSchedule between them.
+// refusingNode rejects the first two starts, and one call each of SetSchedule and Acquire between them.
 type refusingNode struct {
 	*node.Node
 	starts         atomic.Int32
+	acquires       atomic.Int32
 	deniedSchedule atomic.Bool
 }
 
 type refusingRuns struct {
 	runs.Backend
 	n *refusingNode
+}
+
+type refusingSession struct {
+	leases.Session
+	n *refusingNode
+}
+
+func (n *refusingNode) Open(
+	ctx context.Context,
+	id leases.ID,
+	domain string,
+	on func(leases.Event),
+) (leases.Session, error) {
+	s, err := n.Node.Open(ctx, id, domain, on)
+	return refusingSession{s, n}, err
+}
+
+func (s refusingSession) Acquire(ctx context.Context, req leases.AcquireRequest) (leases.Grant, error) {
+	if s.n.acquires.Add(1) == 2 {
+		return leases.Grant{}, leases.Invalidf("ttl", req.TTL, "less")
+	}
+	return s.Session.Acquire(ctx, req)
 }
 
 func (n *refusingNode) Runs() runs.Backend { return refusingRuns{n.Node.Runs(), n} }
@@ -77,5 +100,7 @@ func TestCronOutlastsChangesOfThePolicyAndTheSchedule(t *testing.T) {
 		}
 	}
 	s.signals <- unix.SIGTERM
-	<-ended
+	if <-ended; !strings.Contains(stderr.String(), "want less; retrying\n") {
+		t.Errorf("got %q, want the acquire retried within its wait", stderr.String())
+	}
 }

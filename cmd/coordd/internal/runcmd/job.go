@@ -11,6 +11,7 @@ import (
 	"os/signal"
 	"runtime"
 	"slices"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -48,11 +49,12 @@ type job struct {
 	// startAttempt, if set, replaces Client.StartRun.
 	startAttempt func(context.Context, *client.Client, *client.Lease) (runs.Run, bool, error)
 
-	connected     bool // a serving node has been found
-	stopping      bool // a signal asked the job to stop
-	signaled      bool // the last command got a signal that may have made it stop early
-	interrupted   bool // by Ctrl-C
-	leaveToExpire bool // the lease is left to expire instead of being released
+	connected     bool        // a serving node has been found
+	accepted      atomic.Bool // an acquire was queued or granted, so the flags suited the cluster's settings
+	stopping      bool        // a signal asked the job to stop
+	signaled      bool        // the last command got a signal that may have made it stop early
+	interrupted   bool        // by Ctrl-C
+	leaveToExpire bool        // the lease is left to expire instead of being released
 }
 
 // outcome is how a term ended.
@@ -134,8 +136,11 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 	if errors.Is(err, leases.ErrHeld) {
 		return term{outcome: held, err: j.acquireError(err), last: true}
 	} else if err != nil {
-		return term{err: j.acquireError(err), last: true}
+		// A new policy or leader may be at fault, and the job must not be left without its standby.
+		retry := j.accepted.Load() && errors.Is(err, leases.ErrInvalid)
+		return term{err: j.acquireError(err), last: !retry, failed: retry}
 	}
+	j.accepted.Store(true)
 	if j.elect {
 		j.infof("run %s: elected with token %v", j.name, lease.Token())
 	}
@@ -269,6 +274,7 @@ func (j *job) queue(ctx context.Context, c *client.Client) (*client.Lease, error
 			j.infof("waiting for lease %q at position %d in the queue", j.name, position)
 		}
 		queued = true
+		j.accepted.Store(true)
 	}))
 }
 

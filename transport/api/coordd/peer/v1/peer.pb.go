@@ -1753,6 +1753,7 @@ type Security struct {
 	CertificateExpiresUnixMs int64                  `protobuf:"varint,1,opt,name=certificate_expires_unix_ms,json=certificateExpiresUnixMs,proto3" json:"certificate_expires_unix_ms,omitempty"`
 	PolicyUnhealthy          bool                   `protobuf:"varint,2,opt,name=policy_unhealthy,json=policyUnhealthy,proto3" json:"policy_unhealthy,omitempty"`
 	Revocations              string                 `protobuf:"bytes,3,opt,name=revocations,proto3" json:"revocations,omitempty"`
+	PolicyRules              string                 `protobuf:"bytes,4,opt,name=policy_rules,json=policyRules,proto3" json:"policy_rules,omitempty"`
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -1804,6 +1805,13 @@ func (x *Security) GetPolicyUnhealthy() bool {
 func (x *Security) GetRevocations() string {
 	if x != nil {
 		return x.Revocations
+	}
+	return ""
+}
+
+func (x *Security) GetPolicyRules() string {
+	if x != nil {
+		return x.PolicyRules
 	}
 	return ""
 }
@@ -2262,11 +2270,12 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\rdomain_quotas\x18\x1a \x03(\v2\x13.coordd.v1.QuotaUseR\fdomainQuotas\x12\x1d\n" +
 	"\n" +
 	"ticket_key\x18\x1b \x01(\fR\tticketKey\x121\n" +
-	"\x15arbiter_round_trip_us\x18\x1c \x01(\rR\x12arbiterRoundTripUsJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x96\x01\n" +
+	"\x15arbiter_round_trip_us\x18\x1c \x01(\rR\x12arbiterRoundTripUsJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\xb9\x01\n" +
 	"\bSecurity\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18\x01 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
 	"\x10policy_unhealthy\x18\x02 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
-	"\vrevocations\x18\x03 \x01(\tR\vrevocations\"m\n" +
+	"\vrevocations\x18\x03 \x01(\tR\vrevocations\x12!\n" +
+	"\fpolicy_rules\x18\x04 \x01(\tR\vpolicyRules\"m\n" +
 	"\vJoinRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x14\n" +

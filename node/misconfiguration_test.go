@@ -3,7 +3,9 @@ package node_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -11,6 +13,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/pki"
+	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node"
@@ -22,15 +25,22 @@ func allowOnly(subject, name string) string {
 	return "\n  - {subjects: [" + subject + "], names: [" + name + "], verbs: [acquire]}"
 }
 
+func withArbiter(table arbiter.Store) func(*node.Config) {
+	return func(cfg *node.Config) { cfg.Arbiter, cfg.Join, cfg.Bootstrap = table, nil, false }
+}
+
+// awaitCandidates waits until the root register lists every member as a takeover candidate.
+func (s *secured) awaitCandidates() {
+	api := coorddv1.NewCoorddClient(s.grpc(s.member("admin"), s.nodes[0]))
+	eventually(s.t, "all members may take over", func() bool {
+		r, _ := api.Status(timeout(s.t), &coorddv1.StatusRequest{})
+		return len(r.GetCluster().GetAuthority().GetTakeoverCandidates()) == len(s.nodes)
+	})
+}
+
 func TestRunOutlastsAWrongPolicy(t *testing.T) {
 	t.Parallel()
-	table := arbiter.NewMemory()
-	s := startSecured(
-		t,
-		3,
-		allowCerts,
-		func(cfg *node.Config) { cfg.Arbiter, cfg.Join, cfg.Bootstrap = table, nil, false },
-	)
+	s := startSecured(t, 3, allowCerts, withArbiter(arbiter.NewMemory()))
 	follower, ctx := s.follower(), timeout(t)
 	c := s.dial(s.cert("job"), follower)
 	l := must(c.Acquire(ctx, "a"))
@@ -41,6 +51,11 @@ func TestRunOutlastsAWrongPolicy(t *testing.T) {
 	if err != nil {
 		t.Fatalf("with one wrong policy: %v", err)
 	}
+	fresh := must(
+		client.Dial([]string{follower.Address(), serving(t, s.nodes).Address()}, client.WithTLS(s.cert("job"))),
+	)
+	defer fresh.Close(ctx)
+	must(fresh.Acquire(ctx, "b"))
 
 	for _, n := range s.nodes {
 		s.reload(n, "", allowOnly("cert:job", "b"))
@@ -62,7 +77,7 @@ func TestClientsPresentARenamedCertificate(t *testing.T) {
 	s := startSecured(t, 1, allowCerts)
 	used, renamed := must(pki.Client(s.dir, "old", time.Hour)), must(pki.Client(s.dir, "new", time.Hour))
 	holder, reader, ctx := s.dial(loadFiles(used), s.nodes[0]), s.dial(loadFiles(used), s.nodes[0]), timeout(t)
-	l := must(holder.Acquire(ctx, "a", client.WithTTL(4*time.Second)))
+	l := must(holder.Acquire(ctx, "a", client.WithTTL(8*time.Second)))
 	must(reader.Get(ctx, "a"))
 	if err := errors.Join(os.Rename(renamed.Cert, used.Cert), os.Rename(renamed.Key, used.Key)); err != nil {
 		t.Fatal(err)
@@ -92,4 +107,56 @@ func TestLeaderWithAnExpiredCertificateStepsDown(t *testing.T) {
 		r, _ := api.Status(timeout(t), &coorddv1.StatusRequest{Verdict: true})
 		return r.GetVerdict().GetHealth() == "DEGRADED" && strings.Contains(r.Verdict.String(), "expired on")
 	})
+}
+
+func TestSiteTakesOverFromOneWithExpiredCertificates(t *testing.T) {
+	tier.Require(t, tier.Integration)
+	t.Parallel()
+	s := startSecured(t, 4, allowCerts, withArbiter(arbiter.NewMemory()))
+	leader := slices.Index(s.nodes, serving(t, s.nodes))
+	s.awaitCandidates()
+	valid := s.nodes[leader^2]
+	l := must(s.dial(s.cert("job"), valid).Acquire(timeout(t), "a"))
+	for _, i := range []int{leader, leader ^ 1} {
+		must(pki.Member(s.dir, s.nodes[i].Status().Node, -time.Second))
+	}
+	eventually(t, "the others serve", func() bool { return valid.Status().Serving })
+	before := l.Deadline()
+	eventually(t, "the lease is renewed or lost", func() bool { return before.Before(l.Deadline()) || l.Err() != nil })
+	if err := l.Err(); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestMemberWithWrongArbiterFlagsHarmsNoJob(t *testing.T) {
+	t.Parallel()
+	table, ctx := arbiter.NewMemory(), timeout(t)
+	s := startSecured(t, 3, allowCerts, withArbiter(table))
+	leader, follower := serving(t, s.nodes), s.follower()
+	name := follower.Status().Node
+	cfg := node.Config{Name: name, InMemory: true, Listen: follower.Address(), TLS: s.member(name)}
+	s.awaitCandidates()
+	stop(t, follower)
+
+	cfg.Arbiter, cfg.ArbiterName = table, "typo"
+	stray := start(t, cfg)
+	eventually(t, "the member refuses to create a cluster", func() bool {
+		if status := stray.Status(); !status.Cluster.IsZero() {
+			t.Fatal("the member has created a second cluster")
+		}
+		return strings.Contains(fmt.Sprint(stray.Status().Authority.Err), "correct --arbiter-name")
+	})
+	stop(t, stray)
+
+	cfg.Arbiter, cfg.ArbiterName, cfg.Join = nil, "", []string{leader.Address()}
+	bare := start(t, cfg)
+	eventually(
+		t,
+		"the member has the log",
+		func() bool { return bare.Status().Epoch > 0 && bare.Status().Leader != "" },
+	)
+	c := s.dial(s.cert("job"), bare)
+	if _, _, err := c.RunOnce(ctx, "a", "key", func(context.Context, runs.Run) error { return nil }); err != nil {
+		t.Error(err)
+	}
 }
