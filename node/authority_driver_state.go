@@ -251,14 +251,9 @@ func (a *authorityDriver) peerAddresses() (addresses []string) {
 	return addresses
 }
 
-// runArbiter returns the registers for run records. a may be nil.
+// runArbiter returns the registers for run records.
 func (a *authorityDriver) runArbiter() (arbiter.Store, error) {
-	switch _, known := a.root(); {
-	case a == nil:
-		return nil, errs.Errorf(leases.ErrInvalid,
-			"running once per key needs an arbiter to store its records, and this cluster has none; "+
-				"restart the members with --arbiter, then run coordd arbiter adopt")
-	case !known:
+	if _, known := a.root(); !known {
 		return nil, errs.Errorf(leases.ErrUnavailable, "%s does not use its arbiter yet; see coordd status", a.cfg.Name)
 	}
 	return a.clientCalls.Limit(a.arbiter), nil

@@ -10,6 +10,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/internal/protocol/authority"
@@ -214,6 +215,17 @@ func (lm *localMember) newestToken() (newest tokens.Token) {
 func (lm *localMember) adopted() (s leases.Shards, ok bool) {
 	lm.fsm.View(func(t *table.Table) { s = t.Shards() })
 	return s, s != leases.Shards{}
+}
+
+// missingArbiterError explains why a member that was started without an arbiter has no run records.
+func (lm *localMember) missingArbiterError() error {
+	if _, adopted := lm.adopted(); adopted || lm.identity().HasArbiter { // another member can serve the call
+		return errs.Errorf(leases.ErrUnavailable,
+			"%s has no arbiter, but its cluster does; start it with the others' --arbiter flags", lm.cfg.Name)
+	}
+	return errs.Errorf(leases.ErrInvalid,
+		"running once per key needs an arbiter to store its records, and this cluster has none; "+
+			"restart the members with --arbiter, then run coordd arbiter adopt")
 }
 
 func (lm *localMember) longestTTL() (ttl time.Duration) {

@@ -6,7 +6,6 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/fsm"
-	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/hedge"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
@@ -201,12 +200,9 @@ func ruleOf(ctx context.Context) string {
 }
 
 func (p *parts) newRunStore(e *env) *runstore.Store {
-	registers := func() (arbiter.Store, error) {
-		if _, adopted := p.local.adopted(); p.driver == nil && (adopted || p.local.identity().HasArbiter) {
-			const format = "%s has no arbiter, but its cluster does; start it with the others' --arbiter flags"
-			return nil, errs.Errorf(leases.ErrUnavailable, format, e.cfg.Name) // another member can serve the call
-		}
-		return p.driver.runArbiter()
+	registers := p.driver.runArbiter
+	if p.driver == nil {
+		registers = func() (arbiter.Store, error) { return nil, p.local.missingArbiterError() }
 	}
 	return runstore.New(runstore.Config{
 		Arbiter: registers, Cluster: e.cfg.ArbiterName, Leases: runLeases{p.router, p.lessors},

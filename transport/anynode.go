@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -29,19 +30,13 @@ type anyNodeCall struct {
 	call         func(context.Context, *link) error
 }
 
-// isFinalForRead reports whether every other node would also return err.
-func isFinalForRead(err error) bool { return errors.Is(err, leases.ErrInvalid) }
+// isFinalForRead reports whether every other node would also return err. Their policies may differ.
+func isFinalForRead(err error) bool { return errors.Is(err, leases.ErrInvalid) && !isAccessError(err) }
 
 // isFinalForWrite reports whether a write that failed with err must not be retried elsewhere.
 func isFinalForWrite(err error) bool {
-	for _, sentinel := range []error{
-		checkpoints.ErrStale, peers.ErrUnconfirmed, runs.ErrRecordsLost, leases.ErrInvalid, leases.ErrExhausted,
-	} {
-		if errors.Is(err, sentinel) && !errors.Is(err, leases.ErrUnknownOutcome) {
-			return true
-		}
-	}
-	return false
+	return !errors.Is(err, leases.ErrUnknownOutcome) && (isFinalForRead(err) ||
+		errs.IsAny(err, checkpoints.ErrStale, peers.ErrUnconfirmed, runs.ErrRecordsLost, leases.ErrExhausted))
 }
 
 // callAnyNode tries the nodes in turn until one succeeds or returns a final error. It starts at the
@@ -57,7 +52,7 @@ func (c *Conn) callAnyNode(ctx context.Context, q anyNodeCall) error {
 				unknown = err
 			}
 		}
-		if err == nil || q.final(err) && !isAccessError(err) {
+		if err == nil || q.final(err) {
 			if other := c.verifyCluster(ctx, l); other != nil { // the link may have reconnected meanwhile
 				return other
 			}

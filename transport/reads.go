@@ -90,7 +90,7 @@ func (c *Conn) read(ctx context.Context, s *search, rpc func(context.Context, co
 		if err == nil {
 			err = c.verifyCluster(ctx, l)
 		}
-		if errors.Is(err, leases.ErrInvalid) && !isAccessError(err) {
+		if isFinalForRead(err) {
 			rejected = err
 			return nil
 		}

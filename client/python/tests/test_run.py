@@ -28,14 +28,15 @@ def test_completed_key_is_skipped(proxy: Proxy, name: str) -> None:
 
 
 def test_run_outlasts_a_denial(proxy: Proxy, cluster: Cluster, name: str) -> None:
-    def deny(path: str, times: int) -> None:
-        proxy.rules[path] = lambda _, forward: (
-            error(403, "PERMISSION_DENIED") if len(proxy.sent(path)) <= times else forward()
-        )
+    def deny(path: str, times: int, status: int = 403, code: str = "PERMISSION_DENIED") -> None:
+        times += len(proxy.sent(path))
+        proxy.rules[path] = lambda _, forward: error(status, code) if len(proxy.sent(path)) <= times else forward()
 
     deny("run/start", 2)
     deny("run/finish", 7)
     assert coordd.Client(proxy.url).run(name, print, key="k").outcome == "completed"
+    deny("run/finish", 7, 400, "INVALID")  # a member without --arbiter that has just joined
+    assert coordd.Client(proxy.url).run(name, print, key="k2").outcome == "completed"
     deny("run/start", 100)
     with pytest.raises(coordd.AccessDenied):
         coordd.Client(proxy.url).run(name, never, key="other")

@@ -92,6 +92,11 @@ def concerns_lease(err: Error, final: Callable[[Error], bool]) -> bool:
     return isinstance(err, LeaseLost) or err.code == "GRACE" and final(err)
 
 
+def is_denial(err: Error) -> bool:
+    """Report whether a member's configuration, and not an argument, made it reject a request."""
+    return err.code == "PERMISSION_DENIED" or err.code == "INVALID" and "field" not in err.details
+
+
 class Response(NamedTuple):
     body: Json
     sent: float  # read before the request was sent
@@ -143,7 +148,7 @@ class Transport:
         After urgent_from, they dial a load balancer more often, and cancel no request: check must end them soon.
         A slow call also asks its standby, one request at a time and whatever the other members do.
         redial_after replaces resend_after while a load balancer leaves a TLS handshake unanswered.
-        Members load a new policy one by one, so a denial is retried at the others, or max_denials times.
+        Members are reconfigured one by one, so a denial is retried at the others, or max_denials times.
         """
         if patient_until is None:  # a renewal has its own retries
             max_denials = max(max_denials, len(self._configured) - 1)
@@ -220,7 +225,7 @@ class Transport:
                     if refusals:
                         self.start_discovery()
                     return Response(result, request.sent)
-                if result.code == "PERMISSION_DENIED" and max_denials > 0:
+                if is_denial(result) and max_denials > 0:
                     max_denials -= 1
                 elif not self._is_transient(result) or final(result):
                     denied = isinstance(result, AccessDenied) and patient_until is not None

@@ -195,7 +195,7 @@ func (j *job) recordResult(c *client.Client, lease *client.Lease, code int) erro
 		case err := <-done:
 			if err != nil {
 				err = fmt.Errorf(
-					"run %s: the result is not recorded, so the next run of this key may be a retry: %w",
+					"run %s: the result may not be recorded, so the next run of this key may be a retry: %w",
 					j.name,
 					err,
 				)
