@@ -15,24 +15,46 @@ import (
 func (c *Client) RunScheduled(
 	ctx context.Context, name string, s *runs.Schedule, f func(context.Context, runs.Run) error, opts ...LeaseOption,
 ) (run runs.Run, ran bool, err error) {
-	now := time.Now()
-	job, err := c.SetSchedule(ctx, name, s)
+	key, job, err := c.DueKey(ctx, name, s, time.Now())
 	if err != nil {
 		return run, false, err
 	}
 	if job.Warning() != "" {
 		c.log.Warn("check the job's schedule", "lease", name, "err", job.Warning())
 	}
-	return c.RunOnce(ctx, name, runs.ScheduledKey(job.Due(s, now)), f, opts...)
+	return c.RunOnce(ctx, name, key, f, opts...)
 }
 
-// SetSchedule is the first step of RunScheduled. It retries transient failures until ctx ends.
+// DueKey is the first step of RunScheduled. It records the schedule, and returns the key that was due at
+// started (see runs.Job.Key). If this host's clock is ahead, it waits here, because waiting under the lease
+// would block the other schedulers. It retries transient failures until ctx ends.
+func (c *Client) DueKey(
+	ctx context.Context, name string, s *runs.Schedule, started time.Time,
+) (key string, _ runs.Job, _ error) {
+	job, err := c.setSchedule(ctx, name, s, func(job runs.Job) (err error) {
+		key, err = job.Key(s, started, time.Now())
+		return err
+	})
+	return key, job, err
+}
+
+// SetSchedule records a job's schedule, and returns the job. It retries transient failures until ctx ends.
 func (c *Client) SetSchedule(ctx context.Context, name string, s *runs.Schedule) (runs.Job, error) {
+	return c.setSchedule(ctx, name, s, func(runs.Job) error { return nil })
+}
+
+func (c *Client) setSchedule(
+	ctx context.Context, name string, s *runs.Schedule, check func(runs.Job) error,
+) (runs.Job, error) {
 	b, err := c.Runs()
 	if err != nil {
 		return runs.Job{}, err
 	}
 	return withSlowRetry(ctx, c, "record the schedule", func(ctx context.Context) (runs.Job, error) {
-		return b.SetSchedule(ctx, name, s)
+		job, err := b.SetSchedule(ctx, name, s)
+		if err == nil {
+			err = check(job)
+		}
+		return job, err
 	})
 }

@@ -45,6 +45,7 @@ type authorityDriver struct {
 	runsBlocked atomic.Bool   // see AuthorityStatus.RunsBlocked
 	active      atomic.Bool   // see inUse
 	marked      atomic.Bool   // see markUsed
+	mayJoin     atomic.Bool   // see checkJoin
 
 	shards atomic.Pointer[fallback.Replicator] // nil unless this node serves in fallback mode
 
@@ -326,6 +327,8 @@ func (a *authorityDriver) load() (fresh bool) {
 	reg, err := a.store.Load(ctx, a.key)
 	if err == nil && reg.Version == 0 {
 		reg, err = a.checkBootstrap()
+	} else if err == nil {
+		err = a.checkJoin(reg)
 	}
 	if errors.Is(err, arbiter.ErrDamaged) {
 		a.marked.Store(false) // the mark may be lost too
@@ -376,31 +379,53 @@ func (a *authorityDriver) checkBootstrap() (root arbiter.Register, _ error) {
 	return root, refused
 }
 
+// checkJoin is checkOtherClusters for a node without data that has found a cluster which does not list it.
+func (a *authorityDriver) checkJoin(reg arbiter.Register) error {
+	if !a.local.identity().Cluster.IsZero() || a.mayJoin.Load() {
+		return nil
+	}
+	var err error
+	if root, _ := authority.DecodeRoot(reg.Data); !slices.ContainsFunc(root.Members, a.isSelf) {
+		err = a.checkOtherClusters()
+	}
+	a.mayJoin.Store(err == nil)
+	return err
+}
+
+func (a *authorityDriver) isSelf(m authority.Member) bool {
+	return m.Name == a.cfg.Name && m.Address == a.cfg.Advertise
+}
+
 // errOtherCluster means that the node seems to have the wrong arbiter name.
 var errOtherCluster = errs.Errorf(arbiter.ErrUnreachable, "member of another cluster")
 
 // checkOtherClusters fails if a running cluster in the same arbiter has a member with this node's name and address.
-// Its new clients would otherwise reach an empty cluster here, and repeat its jobs.
+// Its new clients would otherwise reach the wrong cluster here, and repeat its jobs.
 func (a *authorityDriver) checkOtherClusters() error {
 	ctx, cancel := a.callContext()
 	names, err := arbiter.Clusters(ctx, a.cfg.Arbiter)
 	cancel()
 	for _, name := range names {
+		if name == a.cfg.ArbiterName {
+			continue
+		}
 		ctx, cancel := a.callContext()
 		reg, _ := a.arbiter.Load(ctx, authority.RootKey(name)) // this node may have no right to read it
 		cancel()
 		root, _ := authority.DecodeRoot(reg.Data)
-		isSelf := func(m authority.Member) bool { return m.Name == a.cfg.Name && m.Address == a.cfg.Advertise }
 		isRunning := func(m authority.Member) bool {
 			resp, _ := a.joiner.prober.hello(m.Address)
 			cluster, _ := parseID(resp.GetCluster())
 			return cluster == root.Cluster
 		}
-		if name != a.cfg.ArbiterName && slices.ContainsFunc(root.Members, isSelf) &&
-			slices.ContainsFunc(root.Members, isRunning) {
-			return errs.Errorf(errOtherCluster,
-				"%s is a member of the running cluster %q, so it does not create %q; correct --arbiter-name",
-				a.cfg.Name, name, a.cfg.ArbiterName)
+		if slices.ContainsFunc(root.Members, a.isSelf) && slices.ContainsFunc(root.Members, isRunning) {
+			return errs.Errorf(
+				errOtherCluster,
+				"%s is a member of the running cluster %q, not of %q; correct --arbiter-name, or run coordd remove there",
+				a.cfg.Name,
+				name,
+				a.cfg.ArbiterName,
+			)
 		}
 	}
 	return err

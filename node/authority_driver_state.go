@@ -44,7 +44,8 @@ func (a *authorityDriver) mayVote(name string) (candidate bool) {
 	return candidate
 }
 
-// arbiterUsable reports whether the arbiter responds, and is not known to reject writes.
+// arbiterUsable reports whether the arbiter responds, has this cluster's root register, and is not known
+// to reject writes.
 func (a *authorityDriver) arbiterUsable() (ok bool) {
 	if a.writes.Err() != nil {
 		return false
@@ -54,7 +55,7 @@ func (a *authorityDriver) arbiterUsable() (ok bool) {
 		return last != 0 && a.clock.Now().Sub(last) < 5*a.cfg.ElectionTimeout
 	}
 	a.view(func(m *authority.Machine, now clock.Instant) { ok = m.ArbiterReachable(now) })
-	return ok
+	return ok && a.err() == nil
 }
 
 // checkSuccessor returns an error if a new leader might not serve, since it must first write to the arbiter (W1).

@@ -303,7 +303,7 @@ func (c *Config) validateAuthority(reject func(field, value, want string)) {
 	checkRange(reject, "--shards", a.Shards.Count, 1, leases.MaxShards)
 	checkRange(reject, "--shard-bytes", a.Shards.Bytes, leases.MinShardBytes, leases.MaxShardBytes)
 	checkMillis(reject, "--min-grace-period", a.MinGracePeriod, leases.MinTTL, leases.MaxTTL)
-	if c.RunRetention < time.Hour || c.RunRetention > 10*365*24*time.Hour {
+	if c.RunRetention < runs.MinRetention || c.RunRetention > 10*365*24*time.Hour {
 		reject("--run-retention", c.RunRetention.String(), "1h to 87600h")
 	}
 	if c.RebootstrapAfter < time.Second || c.RebootstrapAfter > time.Hour {

@@ -24,13 +24,14 @@ import (
 // membership changes the members and the leader of the Raft group while this node leads it.
 type membership struct {
 	*env
-	dir      *directory.Directory
-	local    *localMember
-	driver   *authorityDriver
-	removed  *removedSet
-	prober   *prober
-	reporter *reporter
-	levels   *levelNegotiator
+	dir       *directory.Directory
+	local     *localMember
+	driver    *authorityDriver
+	removed   *removedSet
+	prober    *prober
+	timeOfDay *clusterClock
+	reporter  *reporter
+	levels    *levelNegotiator
 
 	changing chan struct{} // semaphore that serializes membership changes
 }
@@ -228,6 +229,7 @@ func (ms *membership) run() {
 		if g := ms.local.raftGroup(); g != nil {
 			commit := g.Raft.CommitIndex()
 			ms.prober.probeMembers(g)
+			ms.timeOfDay.refresh()
 			ms.prober.persistMembers(g)
 			ms.negotiateLevel(g)
 			ms.promote(g, caughtUp, commit)

@@ -138,15 +138,22 @@ func TestMemberWithWrongArbiterFlagsHarmsNoJob(t *testing.T) {
 	s.awaitCandidates()
 	stop(t, follower)
 
-	cfg.Arbiter, cfg.ArbiterName = table, "typo"
-	stray := start(t, cfg)
-	eventually(t, "the member refuses to create a cluster", func() bool {
-		if status := stray.Status(); !status.Cluster.IsZero() {
-			t.Fatal("the member has created a second cluster")
-		}
-		return strings.Contains(fmt.Sprint(stray.Status().Authority.Err), "correct --arbiter-name")
+	staging := start(t, node.Config{
+		Name: "other", Listen: "127.0.0.1:0", InMemory: true, TLS: s.member("other"),
+		Arbiter: table, ArbiterName: "staging",
 	})
-	stop(t, stray)
+	serving(t, []*node.Node{staging})
+	for _, cfg.ArbiterName = range []string{"typo", "staging"} {
+		cfg.Arbiter = table
+		stray := start(t, cfg)
+		eventually(t, "the member refuses the arbiter name", func() bool {
+			if status := stray.Status(); !status.Cluster.IsZero() {
+				t.Fatalf("the member belongs to the cluster %q", cfg.ArbiterName)
+			}
+			return strings.Contains(fmt.Sprint(stray.Status().Authority.Err), "correct --arbiter-name")
+		})
+		stop(t, stray)
+	}
 
 	cfg.Arbiter, cfg.ArbiterName, cfg.Join = nil, "", []string{leader.Address()}
 	bare := start(t, cfg)
@@ -159,4 +166,27 @@ func TestMemberWithWrongArbiterFlagsHarmsNoJob(t *testing.T) {
 	if _, _, err := c.RunOnce(ctx, "a", "key", func(context.Context, runs.Run) error { return nil }); err != nil {
 		t.Error(err)
 	}
+}
+
+func TestMemberWithDataAndAnotherClustersNameReportsNoArbiter(t *testing.T) {
+	t.Parallel()
+	table, configs := arbiter.NewMemory(), map[string]node.Config{}
+	s := startSecured(t, 3, allowCerts, withArbiter(table), func(cfg *node.Config) {
+		cfg.InMemory, cfg.DataDir, cfg.Metrics = false, t.TempDir(), nil
+		configs[cfg.Name] = *cfg
+	})
+	leader, follower := serving(t, s.nodes), s.follower()
+	serving(t, []*node.Node{start(t, node.Config{
+		Name: "other", Listen: "127.0.0.1:0", InMemory: true, Arbiter: table, ArbiterName: "staging",
+	})})
+	cfg := configs[follower.Status().Node]
+	stop(t, follower)
+	cfg.ArbiterName = "staging"
+	stray := start(t, cfg)
+	eventually(t, "the member has read the arbiter", func() bool { return stray.Status().Authority.Err != nil })
+	eventually(t, "the leader reports the member", func() bool {
+		return slices.ContainsFunc(leader.Status().Members, func(m node.Member) bool {
+			return m.Name == cfg.Name && m.Reachable && m.NoArbiter
+		})
+	})
 }

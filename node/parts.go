@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/fsm"
@@ -44,6 +43,7 @@ type parts struct {
 	reporter     *reporter
 	health       *healthChecker
 	certificates *certificateWatcher
+	timeOfDay    *clusterClock
 	listeners    *listeners
 	authority    *authorityAdmin
 	admin        *adminServer
@@ -98,6 +98,7 @@ func newParts(e *env) parts {
 		return clusterCapacity(&e.cfg, e.cpus.Available(), here, p.dir.Reachable())
 	}
 	e.gate.Clients.OnRefusal = func() { e.metrics.lessor.CountAcquire(leases.ErrExhausted) }
+	p.timeOfDay = &clusterClock{env: e, dir: p.dir, driver: p.driver}
 	p.syncMembers.local = p.local // statesync.New reads the identity
 	p.syncer, p.domains, p.runs = p.newSyncer(e), p.newDomains(e), p.newRunStore(e)
 	e.metrics.all = append(e.metrics.all, p.runs.Collector())
@@ -129,12 +130,12 @@ func (p *parts) connect(e *env) {
 	*p.levels = levelNegotiator{env: e, dir: p.dir, local: p.local, driver: p.driver}
 	*p.members = membership{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, prober: p.prober,
-		reporter: p.reporter, levels: p.levels,
+		reporter: p.reporter, levels: p.levels, timeOfDay: p.timeOfDay,
 		changing: make(chan struct{}, 1),
 	}
 	*p.reporter = reporter{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, lessors: p.lessors,
-		backend: p.backend, runs: p.runs, prober: p.prober,
+		backend: p.backend, runs: p.runs, prober: p.prober, timeOfDay: p.timeOfDay,
 		router: p.router, syncer: p.syncer, domains: p.domains, health: p.health, authorizer: p.authorizer,
 	}
 	*p.health = healthChecker{
@@ -200,13 +201,17 @@ func ruleOf(ctx context.Context) string {
 }
 
 func (p *parts) newRunStore(e *env) *runstore.Store {
-	registers := p.driver.runArbiter
-	if p.driver == nil {
-		registers = func() (arbiter.Store, error) { return nil, p.local.missingArbiterError() }
+	registers := func() (arbiter.Store, error) {
+		if p.driver == nil {
+			return nil, p.local.missingArbiterError()
+		} else if err := p.timeOfDay.check(); err != nil {
+			return nil, err
+		}
+		return p.driver.runArbiter()
 	}
 	return runstore.New(runstore.Config{
 		Arbiter: registers, Cluster: e.cfg.ArbiterName, Leases: runLeases{p.router, p.lessors},
-		Retention: e.cfg.RunRetention, Now: time.Now,
+		Retention: e.cfg.RunRetention, Now: p.timeOfDay.now,
 		LostIn: p.driver.runsLostIn, Floors: p.floors.runScope, AwaitFloors: p.floors.await, Rule: ruleOf,
 		Quota: func(ctx context.Context, lease string) *leases.Quota { return server.CallerOf(ctx).Quota(lease) },
 	})

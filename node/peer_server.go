@@ -119,6 +119,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 		Clients:            uint32(p.gate.Clients.Here()),
 		ClientCapacity:     uint32(p.cfg.clientCapacity(p.cpus.Available())),
 		ShortOfCpu:         p.cpus.Short(),
+		NowUnixMs:          p.wallTime().UnixMilli(),
 		TicketKey:          p.gate.TicketKeys().Own(),
 		ArbiterRoundTripUs: uint32(p.clientCalls.FastestRoundTrip().Microseconds()),
 	}

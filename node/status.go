@@ -57,6 +57,7 @@ type Member struct {
 	CatchingUp                    bool          // it will become a voter
 	NoArbiter                     bool          // the cluster has an arbiter, and the member reports it unreachable
 	ArbiterRoundTrip              time.Duration // its fastest recent read of the arbiter; 0 if unknown
+	ClockOffset                   time.Duration // how far its clock is ahead of most members'; 0 within 5 s
 	ShortOfCPU                    bool          // the member reports that other programs starve it
 	FailedStores                  []string      // the stores of the arbiter that the member reports it cannot use
 	StoreErrors                   []string      // the error of each of FailedStores
@@ -120,7 +121,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			ArbiterRoundTripUs:       uint32(m.ArbiterRoundTrip.Microseconds()),
 			CertificateExpiresUnixMs: m.security.GetCertificateExpiresUnixMs(),
 			PolicyUnhealthy:          m.security.GetPolicyUnhealthy(), Revocations: m.security.GetRevocations(),
-			PolicyRules: m.security.GetPolicyRules(),
+			PolicyRules: m.security.GetPolicyRules(), ClockOffsetMs: m.ClockOffset.Milliseconds(),
 		})
 	}
 	for _, d := range s.Domains {

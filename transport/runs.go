@@ -3,6 +3,7 @@ package transport
 import (
 	"context"
 	"errors"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -101,7 +102,9 @@ func (c runBackend) SetSchedule(ctx context.Context, lease string, s *runs.Sched
 	err = c.write(ctx, isFinalForWrite, func(ctx context.Context, api coorddv1.RunsClient) error {
 		resp, err := api.ScheduleJob(ctx,
 			&coorddv1.ScheduleJobRequest{Lease: lease, Schedule: s.String()})
-		j = wire.FromJob(resp.GetJob())
+		if j = wire.FromJob(resp.GetJob()); resp.GetNowUnixMs() != 0 {
+			j.Now = time.UnixMilli(resp.NowUnixMs).UTC()
+		}
 		return err
 	})
 	return j, err

@@ -266,6 +266,15 @@ func TestShortageOfCPUIsAWarning(t *testing.T) {
 	}
 }
 
+func TestWrongClockIsAWarning(t *testing.T) {
+	c := cluster(twoClouds, threeStores)
+	c.Members[1].ClockOffsetMs = -90_000
+	if v := Assess(c); v.Health != Healthy || len(v.Problems) != 1 ||
+		!strings.Contains(v.Problems[0].Cause, "clock of "+c.Members[1].Name+" differs from the cluster's time by -1m30s") {
+		t.Errorf("got %v, want a warning that names the member", v)
+	}
+}
+
 func TestAlmostFullTotalNamesItsSetting(t *testing.T) {
 	c := cluster(twoClouds, threeStores)
 	c.FullestQuota = &coorddv1.QuotaUse{Resource: "bytes", Used: 81, Limit: 100, Flag: "--total"}

@@ -51,6 +51,12 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 		add("other programs take the CPU of "+names+", so a failover may end leases",
 			"give each such member a higher CPU request, limit or priority, or move those programs")
 	}
+	for _, m := range v.members {
+		if offset := time.Duration(m.ClockOffsetMs) * time.Millisecond; m.Reachable && offset != 0 {
+			add(fmt.Sprintf("the clock of %s differs from the cluster's time by %v", m.Name, offset.Round(time.Second)),
+				"synchronize the members' clocks, because scheduled jobs follow most of them")
+		}
+	}
 
 	var expiries []int64
 	for _, m := range v.members {

@@ -2,6 +2,8 @@
 package nodehook
 
 import (
+	"time"
+
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/fsm"
@@ -19,6 +21,8 @@ type Hooks struct {
 	Storage *Storage
 	// Log, if set, wraps the log that a leader proposes to.
 	Log func(fsm.Log) fsm.Log
+	// Now, if set, replaces the wall clock for jobs.
+	Now func() time.Time
 	// Raft, if set, can modify the Raft configuration.
 	Raft func(*raft.Config)
 }

@@ -3,10 +3,19 @@ package runs
 import (
 	"fmt"
 	"time"
+
+	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/leases"
 )
 
-// MaxRecent is the maximum number of runs in Job.Recent.
-const MaxRecent = 14
+const (
+	// MaxRecent is the maximum number of runs in Job.Recent.
+	MaxRecent = 14
+	// MaxSkew is how far a scheduler's clock may be ahead of the cluster's.
+	MaxSkew = time.Minute
+	// MinRetention is the lowest retention that a member accepts.
+	MinRetention = time.Hour
+)
 
 // Job summarizes the runs of one lease. A job exists from its first run or schedule until it is removed.
 type Job struct {
@@ -26,6 +35,8 @@ type Job struct {
 	// Recent has the latest runs and missed times, with the latest first. Only the latest attempt has
 	// a label and host in its owner.
 	Recent []Run `json:"recent"`
+	// Now is the cluster's time when SetSchedule began. It is zero if the member does not report it.
+	Now time.Time `json:"-"`
 }
 
 // Due returns the scheduled time that a start at now counts for, where s is the job's schedule. Until
@@ -36,6 +47,42 @@ func (j Job) Due(s *Schedule, now time.Time) time.Time {
 		return due
 	}
 	return j.DueAtChange
+}
+
+// Key returns the key that is due for a scheduler that was started at started, and whose clock shows now. It fails
+// like CheckDue, or with leases.ErrInvalid if that clock is so far behind that the key's record may have expired.
+func (j Job) Key(s *Schedule, started, now time.Time) (string, error) {
+	due := j.Due(s, started)
+	if j.Now.IsZero() {
+		return ScheduledKey(due), nil
+	}
+	if behind := j.Now.Sub(now); behind > MinRetention && !j.Due(s, started.Add(behind)).Equal(due) {
+		return "", errs.Errorf(leases.ErrInvalid,
+			"the scheduler's clock is %s the cluster's, so it would run the old key %q; correct the clock",
+			DescribeOffset(-behind), ScheduledKey(due))
+	}
+	return ScheduledKey(due), CheckDue(due, j.Now)
+}
+
+// CheckDue returns an error if a scheduled time is more than MaxSkew after the cluster's time, because the job would
+// be skipped when that time comes. The error matches leases.ErrUnavailable.
+func CheckDue(at, now time.Time) error {
+	if at.Sub(now) <= MaxSkew {
+		return nil
+	}
+	return errs.Errorf(
+		leases.ErrUnavailable,
+		"the key is not due, because the cluster's time is %s; wait until it is, or check the clocks",
+		ScheduledKey(now),
+	)
+}
+
+// DescribeOffset returns a phrase such as "2m0s ahead of" or "1h0m0s behind".
+func DescribeOffset(ahead time.Duration) string {
+	if ahead < 0 {
+		return fmt.Sprint(ahead.Abs().Round(time.Second), " behind")
+	}
+	return fmt.Sprint(ahead.Round(time.Second), " ahead of")
 }
 
 // Failing reports whether the latest attempt that has ended failed or was interrupted.

@@ -90,14 +90,21 @@ func (s *runService) ScheduleJob(
 		if err != nil {
 			return err
 		}
-		at := time.UnixMilli(cmp.Or(r.AtUnixMs, time.Now().UnixMilli()))
-		if at.Year() < 2000 || at.Year() > 3000 {
+		if year := time.UnixMilli(r.AtUnixMs).Year(); r.AtUnixMs != 0 && (year < 2000 || year > 3000) {
 			return &leases.InvalidError{
 				Field: "at_unix_ms", Value: fmt.Sprint(r.AtUnixMs), Want: "the time in milliseconds since 1970",
 			}
 		}
 		job, err := s.backend.SetSchedule(ctx, r.Lease, schedule)
-		resp.Job, resp.Key = wire.ToJob(job), runs.ScheduledKey(job.Due(schedule, at))
+		if err != nil {
+			return err
+		}
+		resp.Job, resp.NowUnixMs = wire.ToJob(job), wire.ToUnixMillis(job.Now)
+		if r.AtUnixMs == 0 {
+			resp.Key = runs.ScheduledKey(job.Due(schedule, job.Now))
+			return nil
+		}
+		resp.Key, err = job.Key(schedule, time.UnixMilli(r.AtUnixMs), job.Now)
 		return err
 	}))
 }

@@ -1,4 +1,5 @@
 import math
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 
@@ -184,6 +185,15 @@ def test_wait_covers_an_outage(proxy: Proxy, name: str, advance: Callable[[float
     run = coordd.Client(proxy.url).run(name, lambda r: r.lease.check(), schedule="@daily", wait=math.inf)
     assert run.outcome == "completed"
     assert len({r["at_unix_ms"] for r in proxy.sent("job/schedule")}) == 1
+
+
+def test_schedule_with_a_wrong_clock(proxy: Proxy, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    client, real = coordd.Client(proxy.url, timeout=1), time.time
+    monkeypatch.setattr(time, "time", lambda: real() - 2 * 86400)
+    pytest.raises(coordd.Error, client.run, name, never, schedule="@daily").match("correct the clock")
+    monkeypatch.setattr(time, "time", lambda: real() + 2 * 86400)
+    pytest.raises(coordd.Unavailable, client.run, name, never, schedule="@daily").match("not due")
+    assert not proxy.sent("acquire")
 
 
 def test_schedule(

@@ -11,11 +11,7 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
-const (
-	// maxSkew is how far a scheduler's clock may be ahead of a member's.
-	maxSkew = time.Minute
-	day     = 24 * time.Hour
-)
+const day = 24 * time.Hour
 
 // admit compares a key that is about to start with its job's summary (O7). It returns the run that
 // prevents the start, as a record would, and otherwise the zero Run.
@@ -26,7 +22,7 @@ func (s *Store) admit(ctx context.Context, h runs.Holder, j *job, noRetry bool) 
 		return r, nil // its bucket was deleted, or restored from a backup
 	}
 	schedule, at := parse(j.Schedule), runs.ScheduledTime(h.Key)
-	manual := strings.HasPrefix(h.Key, runs.ManualPrefix)
+	manual, early := strings.HasPrefix(h.Key, runs.ManualPrefix), runs.CheckDue(at, now)
 	switch {
 	case !manual && at.IsZero() && j.doneBeforeRemoval(now):
 		return runs.Run{}, errs.Errorf(leases.ErrInvalid,
@@ -35,11 +31,8 @@ func (s *Store) admit(ctx context.Context, h runs.Holder, j *job, noRetry bool) 
 			runs.ManualPrefix)
 	case schedule == nil || manual:
 		return runs.Run{}, nil
-	case at.Sub(now) > maxSkew:
-		// The job would be skipped when that time comes. The error is transient, since this clock may be wrong.
-		return runs.Run{}, errs.Errorf(leases.ErrUnavailable,
-			"the key is not due, because a member's time is %s; wait until it is, or check the clocks",
-			runs.ScheduledKey(now))
+	case early != nil:
+		return runs.Run{}, early
 	case !j.isOwed(at):
 		return runs.Run{}, errs.Errorf(leases.ErrInvalid,
 			"key %q could repeat the work of job %q, which has the schedule %q; use a scheduled time such as %s, "+

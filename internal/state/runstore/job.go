@@ -258,7 +258,7 @@ func (j *job) overdue(s *runs.Schedule, now time.Time) bool {
 func (j *job) view(lease string, now time.Time) runs.Job {
 	v := runs.Job{
 		Lease: lease, Schedule: j.Schedule, Since: toTime(j.Since), DueAtChange: toTime(j.DueAtChange),
-		LastSuccess: toTime(j.LastSuccess), Recent: []runs.Run{},
+		LastSuccess: toTime(j.LastSuccess), Recent: []runs.Run{}, Now: now,
 	}
 	for _, r := range j.Recent {
 		v.Recent = append(v.Recent, r.run())

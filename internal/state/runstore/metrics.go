@@ -56,7 +56,7 @@ func (c *Collector) Collect(to chan<- prometheus.Metric) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if now := c.store.cfg.Now(); now.Sub(c.readAt) >= collectInterval {
+	if now := c.store.cfg.Now(); now.Sub(c.readAt).Abs() >= collectInterval {
 		ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second) // well within a scrape's timeout
 		defer cancel()
 		jobs, err := c.store.loadJobs(ctx, "")

@@ -49,7 +49,7 @@ type Config struct {
 	// LostIn returns the epoch of the last recovery that may have lost records, or 0. It must read the
 	// arbiter, and fail if that is lost and not yet recovered.
 	LostIn func(context.Context) (uint32, error)
-	Now    func() time.Time // for display and retention only
+	Now    func() time.Time // for schedules, retention and display
 	// Floors returns the floors since the last recovery that the member knows of.
 	Floors func() floors.Scope
 	// AwaitFloors returns once those include the floors of the other members.

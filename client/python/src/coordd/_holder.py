@@ -20,6 +20,7 @@ from ._threads import TICK, now
 from ._transport import Transport, log
 
 T = TypeVar("T")
+MIN_RETENTION = 3600  # of run records, in seconds
 
 
 class Holder:
@@ -137,13 +138,23 @@ class Holder:
             time.sleep(TICK)
 
     def _due(self, schedule: str) -> str:
-        found = self._transport.call(
-            "/v1/job/schedule",
-            {"lease": self._name, "schedule": schedule, "at_unix_ms": int(time.time() * 1000)},
-            purpose=f"record the schedule of {self._name!r}",
-            timeout=self._wait + self._transport.timeout,
-            check=self._check_canceled,
-        ).body
+        def ask(at: float) -> Json:
+            return self._transport.call(
+                "/v1/job/schedule",
+                {"lease": self._name, "schedule": schedule, "at_unix_ms": int(at * 1000)},
+                purpose=f"record the schedule of {self._name!r}",
+                timeout=self._wait + self._transport.timeout,
+                check=self._check_canceled,
+            ).body
+
+        started = time.time()
+        found = ask(started)
+        behind = int(found.get("now_unix_ms", 0)) / 1000 - time.time()
+        if behind > MIN_RETENTION and ask(started + behind)["key"] != found["key"]:
+            raise Error(
+                f"the scheduler's clock is {behind:.0f} s behind the cluster's, "
+                f"so it would run the old key {found['key']!r}: correct the clock"
+            )
         if warning := found["job"]["warning"]:
             log.warning("%s", warning)
         return str(found["key"])

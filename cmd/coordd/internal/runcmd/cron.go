@@ -90,7 +90,11 @@ func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 			}
 			lastWarning = warning
 		}
-		listed, err := s.setSchedule(ctx, c)
+		var listed runs.Job
+		err := s.setSchedule(ctx, func(ctx context.Context) (err error) {
+			listed, err = c.SetSchedule(ctx, s.name, s.schedule.Schedule)
+			return err
+		})
 		if err == nil {
 			s.connectEarly(ctx, c)
 		}
@@ -103,8 +107,8 @@ func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 		} else if err != nil {
 			return err
 		}
-		warn(listed.Warning())
 		now := time.Now()
+		warn(cmp.Or(listed.Warning(), clockWarning(listed, now)))
 		s.plan.observe(listed, now, clock.System().Now().Sub(start))
 		due, at := s.plan.next(now)
 		if !due.Equal(announced) {
@@ -122,6 +126,16 @@ func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 	}
 	s.infof("cron %s: stopped by a signal", s.name)
 	return s.routineExit(0, nil)
+}
+
+// clockWarning returns a warning if this host's clock, which shows now, differs from the cluster's.
+func clockWarning(listed runs.Job, now time.Time) string {
+	ahead := now.Sub(listed.Now)
+	if listed.Now.IsZero() || ahead.Abs() <= runs.MaxSkew {
+		return ""
+	}
+	return fmt.Sprintf("this host's clock is about %s the cluster's, and a time starts only when both reach it; "+
+		"check the clocks", runs.DescribeOffset(ahead.Round(time.Minute)))
 }
 
 // connectInterval is how often an idle scheduler calls connectEarly until that succeeds.
@@ -152,7 +166,7 @@ func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.
 	// The wait ends at the next time, so that the plan can drop this one.
 	wait := max(time.Until(s.schedule.Next(time.Now())).Round(time.Second), s.conn.Timeout)
 	s.once.key, s.attempt, s.wait = runs.ScheduledKey(key), runs.Run{}, cli.WaitFlag(wait)
-	s.staleAt = clock.System().Now().Add(wait + minRetention)
+	s.staleAt = clock.System().Now().Add(wait + runs.MinRetention)
 	t := s.term(ctx, c)
 	switch code := cli.ExitCode(t.err); {
 	case t.outcome == completed, t.outcome == skipped:

@@ -13,8 +13,6 @@ const (
 	maxCatchUp = 1000
 	// maxAge is the age beyond which no time runs. It is well within runs.DefaultRetention.
 	maxAge = 30 * 24 * time.Hour
-	// minRetention is the lowest --run-retention of a member.
-	minRetention = time.Hour
 )
 
 // plan decides which scheduled time coordd cron runs next, and when. It reads no clock.

@@ -54,31 +54,31 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 	j.waitEnd = time.Now().Add(time.Duration(j.wait))
 	limited, cancel := j.withWait(ctx)
 	defer cancel()
-	listed, err := j.setSchedule(limited, c)
+	var listed runs.Job
+	err := j.setSchedule(limited, func(ctx context.Context) (err error) {
+		j.once.key, listed, err = c.DueKey(ctx, j.name, j.schedule.Schedule, j.schedule.startedAt)
+		return err
+	})
 	if err != nil {
 		return err
 	}
 	if warning := listed.Warning(); warning != "" {
 		j.warnf("%s", warning)
 	}
-	j.once.key = runs.ScheduledKey(listed.Due(j.schedule.Schedule, j.schedule.startedAt))
 	j.wait = cli.WaitFlag(max(time.Until(j.waitEnd).Round(time.Second), 0))
 	return j.term(ctx, c).err
 }
 
-// setSchedule records the schedule, and returns the job as it is then listed.
-func (j *job) setSchedule(ctx context.Context, c *client.Client) (listed runs.Job, err error) {
+// setSchedule makes a call that records the schedule. It reports delays, and ends at a signal.
+func (j *job) setSchedule(ctx context.Context, call func(context.Context) error) error {
 	sig, err := j.interruptible(ctx, func(ctx context.Context) error {
-		return reportIfSlow(ctx, func(ctx context.Context) (err error) {
-			listed, err = c.SetSchedule(ctx, j.name, j.schedule.Schedule)
-			return err
-		}, func(err error) { j.infof("run %s: %s; retrying", j.name, cli.OneLine(err)) })
+		return reportIfSlow(ctx, call, func(err error) { j.infof("run %s: %s; retrying", j.name, cli.OneLine(err)) })
 	})
 	switch {
 	case sig != 0:
-		return listed, j.interruptedBeforeStart(sig)
+		return j.interruptedBeforeStart(sig)
 	case err != nil:
-		return listed, fmt.Errorf("run %s: %w", j.name, err)
+		return fmt.Errorf("run %s: %w", j.name, err)
 	}
-	return listed, nil
+	return nil
 }

@@ -5624,6 +5624,7 @@ type Member struct {
 	ShortOfCpu               bool                   `protobuf:"varint,23,opt,name=short_of_cpu,json=shortOfCpu,proto3" json:"short_of_cpu,omitempty"`                                             // the member reports that other programs have starved it for several seconds
 	ArbiterRoundTripUs       uint32                 `protobuf:"varint,24,opt,name=arbiter_round_trip_us,json=arbiterRoundTripUs,proto3" json:"arbiter_round_trip_us,omitempty"`                   // its fastest read of the arbiter in the last 5 to 10 s; 0 if unknown
 	PolicyRules              string                 `protobuf:"bytes,25,opt,name=policy_rules,json=policyRules,proto3" json:"policy_rules,omitempty"`                                             // identifies the rules of its policy; empty if it reports none
+	ClockOffsetMs            int64                  `protobuf:"varint,26,opt,name=clock_offset_ms,json=clockOffsetMs,proto3" json:"clock_offset_ms,omitempty"`                                    // how far its clock is ahead of most members'; 0 within 5 s
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -5831,6 +5832,13 @@ func (x *Member) GetPolicyRules() string {
 		return x.PolicyRules
 	}
 	return ""
+}
+
+func (x *Member) GetClockOffsetMs() int64 {
+	if x != nil {
+		return x.ClockOffsetMs
+	}
+	return 0
 }
 
 type LeaseStatus struct {
@@ -6384,7 +6392,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1c\n" +
 	"\n" +
-	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\xb2\x06\n" +
+	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\xda\x06\n" +
 	"\x06Member\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -6416,7 +6424,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\fshort_of_cpu\x18\x17 \x01(\bR\n" +
 	"shortOfCpu\x121\n" +
 	"\x15arbiter_round_trip_us\x18\x18 \x01(\rR\x12arbiterRoundTripUs\x12!\n" +
-	"\fpolicy_rules\x18\x19 \x01(\tR\vpolicyRules\"\xdd\x02\n" +
+	"\fpolicy_rules\x18\x19 \x01(\tR\vpolicyRules\x12&\n" +
+	"\x0fclock_offset_ms\x18\x1a \x01(\x03R\rclockOffsetMs\"\xdd\x02\n" +
 	"\vLeaseStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04held\x18\x02 \x01(\bR\x04held\x12\x14\n" +

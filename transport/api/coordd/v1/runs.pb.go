@@ -858,7 +858,8 @@ func (x *ScheduleJobRequest) GetAtUnixMs() int64 {
 type ScheduleJobResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Job           *Job                   `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
-	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"` // the scheduled time that is due at that time, such as 2026-12-25T02:00:00Z
+	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`                                 // the scheduled time that is due at that time, such as 2026-12-25T02:00:00Z
+	NowUnixMs     int64                  `protobuf:"varint,3,opt,name=now_unix_ms,json=nowUnixMs,proto3" json:"now_unix_ms,omitempty"` // by most members' clocks
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -905,6 +906,13 @@ func (x *ScheduleJobResponse) GetKey() string {
 		return x.Key
 	}
 	return ""
+}
+
+func (x *ScheduleJobResponse) GetNowUnixMs() int64 {
+	if x != nil {
+		return x.NowUnixMs
+	}
+	return 0
 }
 
 type ListJobsRequest struct {
@@ -1147,10 +1155,11 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x1a\n" +
 	"\bschedule\x18\x02 \x01(\tR\bschedule\x12\x1c\n" +
 	"\n" +
-	"at_unix_ms\x18\x03 \x01(\x03R\batUnixMs\"I\n" +
+	"at_unix_ms\x18\x03 \x01(\x03R\batUnixMs\"i\n" +
 	"\x13ScheduleJobResponse\x12 \n" +
 	"\x03job\x18\x01 \x01(\v2\x0e.coordd.v1.JobR\x03job\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\tR\x03key\")\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1e\n" +
+	"\vnow_unix_ms\x18\x03 \x01(\x03R\tnowUnixMs\")\n" +
 	"\x0fListJobsRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\"6\n" +
 	"\x10ListJobsResponse\x12\"\n" +

@@ -1538,6 +1538,7 @@ type HelloResponse struct {
 	DomainQuotas       []*v11.QuotaUse        `protobuf:"bytes,26,rep,name=domain_quotas,json=domainQuotas,proto3" json:"domain_quotas,omitempty"`                        // the fullest ones in the node's domains, up to 16; only for status
 	TicketKey          []byte                 `protobuf:"bytes,27,opt,name=ticket_key,json=ticketKey,proto3" json:"ticket_key,omitempty"`                                 // the node's secret for reconnect tickets; empty if its policy revokes nobody
 	ArbiterRoundTripUs uint32                 `protobuf:"varint,28,opt,name=arbiter_round_trip_us,json=arbiterRoundTripUs,proto3" json:"arbiter_round_trip_us,omitempty"` // as in coordd.v1.Member
+	NowUnixMs          int64                  `protobuf:"varint,29,opt,name=now_unix_ms,json=nowUnixMs,proto3" json:"now_unix_ms,omitempty"`                              // by the node's own clock
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1743,6 +1744,13 @@ func (x *HelloResponse) GetTicketKey() []byte {
 func (x *HelloResponse) GetArbiterRoundTripUs() uint32 {
 	if x != nil {
 		return x.ArbiterRoundTripUs
+	}
+	return 0
+}
+
+func (x *HelloResponse) GetNowUnixMs() int64 {
+	if x != nil {
+		return x.NowUnixMs
 	}
 	return 0
 }
@@ -2238,7 +2246,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xb2\a\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xd2\a\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -2270,7 +2278,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\rdomain_quotas\x18\x1a \x03(\v2\x13.coordd.v1.QuotaUseR\fdomainQuotas\x12\x1d\n" +
 	"\n" +
 	"ticket_key\x18\x1b \x01(\fR\tticketKey\x121\n" +
-	"\x15arbiter_round_trip_us\x18\x1c \x01(\rR\x12arbiterRoundTripUsJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\xb9\x01\n" +
+	"\x15arbiter_round_trip_us\x18\x1c \x01(\rR\x12arbiterRoundTripUs\x12\x1e\n" +
+	"\vnow_unix_ms\x18\x1d \x01(\x03R\tnowUnixMsJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\xb9\x01\n" +
 	"\bSecurity\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18\x01 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
 	"\x10policy_unhealthy\x18\x02 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
