@@ -57,7 +57,7 @@ func (w *certificateWatcher) stepDown() {
 	servers := g.Servers()
 	for _, s := range servers {
 		e, alive := w.dir.Alive(string(s.ID))
-		if alive && s.Suffrage == raft.Voter && !e.CertificateEndsBefore(time.Now().Add(time.Hour)) {
+		if alive && s.Suffrage == raft.Voter && !isExpiring(e) {
 			valid, mayTakeOver = append(valid, s), mayTakeOver || w.driver.inUse() && !e.NoArbiter
 		}
 	}
@@ -78,4 +78,13 @@ func (w *certificateWatcher) stepDown() {
 			}
 		}
 	}
+}
+
+// isExpiring reports whether a member's certificate ends too soon for it to replace one whose certificate has ended.
+func isExpiring(e directory.Peer) bool { return e.CertificateEndsBefore(time.Now().Add(time.Hour)) }
+
+// hasInvalidCertificate reports whether new connections from and to this member failed as of the last poll.
+func (e *env) hasInvalidCertificate() bool {
+	cert := e.certificate.Load()
+	return cert != nil && cert.Err != nil
 }

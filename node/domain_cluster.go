@@ -78,9 +78,13 @@ func (c *domainCluster) Cached(name string) (l *leases.Lease) {
 
 func (c *domainCluster) Members() (self domains.Member, others []domains.Member) {
 	for _, e := range c.dir.Reachable() {
-		others = append(others, domains.Member{Name: e.Name, Site: e.Site, Address: e.Address, Domains: len(e.Domains)})
+		others = append(others, domains.Member{
+			Name: e.Name, Site: e.Site, Address: e.Address, Domains: len(e.Domains), Expiring: isExpiring(e),
+		})
 	}
-	return domains.Member{Name: c.cfg.Name, Site: c.cfg.Site, Address: c.cfg.Advertise}, others
+	return domains.Member{
+		Name: c.cfg.Name, Site: c.cfg.Site, Address: c.cfg.Advertise, Expiring: c.hasInvalidCertificate(),
+	}, others
 }
 
 func (c *domainCluster) Silent() (silent []domains.Member) {
@@ -141,12 +145,19 @@ func (c *domainCluster) sendTo(ctx context.Context, address string, r *delegatio
 // HandOver uses a new connection. If the successor has just restarted, the shared one rejects calls
 // until its backoff ends.
 func (c *domainCluster) HandOver(ctx context.Context, address string, h domains.Handover) error {
-	conn, err := c.dir.NewConn(address)
+	peer, err := c.dir.Dial(address)
 	if err != nil {
 		return err
 	}
-	defer conn.Close()
-	stream, err := peerv1.NewPeerClient(conn).TakeDomain(ctx)
+	if !c.hasInvalidCertificate() { // otherwise only the open connection works
+		conn, err := c.dir.NewConn(address)
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		peer = peerv1.NewPeerClient(conn)
+	}
+	stream, err := peer.TakeDomain(ctx)
 	if err != nil {
 		return transport.FromGRPC(err)
 	}

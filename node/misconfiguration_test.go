@@ -72,6 +72,46 @@ func TestRunOutlastsAWrongPolicy(t *testing.T) {
 	must(c.FinishRun(ctx, l, run, runs.Result{}))
 }
 
+func TestOneMemberWithWrongIssuersHarmsNoJob(t *testing.T) {
+	t.Parallel()
+	rules := allowOnly("k8s:job", "a*")
+	s := startSecured(t, 3, rules)
+	leader, follower, ctx := serving(t, s.nodes), s.follower(), timeout(t)
+	s.reload(follower, "", allowCerts)
+	c := must(client.Dial([]string{follower.Address(), leader.Address()}, client.WithTLS(s.token("job", time.Hour))))
+	defer c.Close(ctx)
+	l := must(c.Acquire(ctx, "a", client.WithTTL(4*time.Second)))
+
+	s.reload(follower, s.issuer.Config("k8s"), rules)
+	s.reload(leader, strings.Replace(s.issuer.Config("k8s"), "{", "{audience: typo, ", 1), rules)
+	if s.policies[leader].Rules() == s.policies[follower].Rules() {
+		t.Error("status cannot tell that the issuers differ")
+	}
+	s.token("job", 2*time.Hour) // the leader verifies each token once
+	later := l.Deadline().Add(4 * time.Second)
+	eventually(t, "the lease is renewed or lost", func() bool { return later.Before(l.Deadline()) || l.Err() != nil })
+	if err := l.Err(); err != nil {
+		t.Error(err)
+	}
+	must(s.dial(s.token("job", time.Hour), follower).Acquire(ctx, "a2"))
+}
+
+func TestDelegateWithAnExpiredCertificateHandsOver(t *testing.T) {
+	tier.Require(t, tier.Integration)
+	t.Parallel()
+	s := startSecured(t, 3, allowCerts)
+	leader, delegate := serving(t, s.nodes), s.follower()
+	l := must(s.dial(s.cert("job"), delegate).Acquire(timeout(t), "@d/a"))
+	must(pki.Member(s.dir, delegate.Status().Node, -time.Second))
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // a new domain stays for 30 s
+	defer cancel()
+	s.awaitLog(delegate, "the certificate is invalid")
+	must(s.dial(s.cert("job"), leader).Acquire(ctx, "@d/b"))
+	if err := l.Err(); err != nil {
+		t.Error(err)
+	}
+}
+
 func TestClientsPresentARenamedCertificate(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, 1, allowCerts)

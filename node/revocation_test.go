@@ -123,7 +123,7 @@ func TestStatusWarnsOfAFollowersCertificateAndPolicy(t *testing.T) {
 		})
 	}
 	await("HEALTHY", 0)
-	s.reload(follower, "", allowCerts+"\nrevoked: [cert:stolen]")
+	s.reload(follower, s.issuer.Config("k8s"), allowCerts+"\nrevoked: [cert:stolen]")
 	await("the revoked list of", 1)
 	s.write(name+".yaml", "invalid")
 	if s.policies[follower].Reload() == nil {

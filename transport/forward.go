@@ -42,8 +42,9 @@ func (c *Conn) forwarding(visit visitor) visitor {
 		silent := err != nil && (contextDone(try) || l.cc.GetState() != connectivity.Ready)
 		s.responded = s.responded || !silent && s.domain == ""
 		foreign := errors.Is(err, leases.ErrWrongCluster)
+		referred := l.addr == s.leader && s.referrer != "" // so another member has accepted the token
 		switch {
-		case foreign, lacksKeys(err), silent && contextDone(try):
+		case foreign, lacksKeys(err), referred && rejectsToken(err), silent && contextDone(try):
 			c.markUnreachable(s, l.addr, err, retryAfterTimeout)
 		case silent:
 			c.markUnreachable(s, l.addr, err, retryAfterRefusal)
@@ -53,7 +54,7 @@ func (c *Conn) forwarding(visit visitor) visitor {
 			_ = c.verifyCluster(try, l) // pin this cluster, not the one at the leader's address
 		}
 		c.mu.Lock()
-		if !silent && !foreign && !lacksKeys(err) {
+		if !silent && !foreign && !rejectsToken(err) {
 			delete(c.unreachable, l.addr)
 		}
 		var direct error
@@ -81,6 +82,9 @@ func (c *Conn) forwarding(visit visitor) visitor {
 // outage of the issuer. Another member may still have the keys, and can forward the call.
 func lacksKeys(err error) bool { return errors.Is(err, leases.CauseNoIssuerKeys) }
 
+// rejectsToken is lacksKeys, but includes a member whose policy lists other issuers.
+func rejectsToken(err error) bool { return lacksKeys(err) || errors.Is(err, leases.ErrUnauthenticated) }
+
 // markUnreachable makes members forward calls to addr for the time d. If a member has just
 // redirected s to addr, s returns to that member.
 func (c *Conn) markUnreachable(s *search, addr string, err error, d time.Duration) {
@@ -101,7 +105,7 @@ func (c *Conn) unreachableError(addr string) error {
 		return nil
 	}
 	if l := c.links[addr]; l != nil && l.refs == 0 && l.cc.GetState() == connectivity.Ready &&
-		!errors.Is(u.err, leases.ErrWrongCluster) && !lacksKeys(u.err) {
+		!errors.Is(u.err, leases.ErrWrongCluster) && !rejectsToken(u.err) {
 		return nil // a dial has completed since
 	}
 	return u.err

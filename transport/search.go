@@ -375,10 +375,8 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			// a token has worked, and the next may just be late
 			return "", errs.Errorf(leases.ErrUnavailable, "%v", err)
 		}
-		if errors.Is(err, leases.ErrDenied) {
+		if isAccessError(err) {
 			s.denial = err // members load a new policy one by one, so another may allow the call
-		} else if isAccessError(err) {
-			return "", err // the next search starts elsewhere, in case only this member's issuers differ
 		}
 		if err == nil || leases.IsClientLimit(err) { // asking other members would cost handshakes
 			return addr, err

@@ -32,7 +32,8 @@ type TLS struct {
 }
 
 // CheckMember returns an error if other members would reject the certificate from LoadTLS for a
-// member at host. An empty host is not checked. It returns nil if t was not made by LoadTLS.
+// member at host. From then on, a reload must pass the same check, and keep a CA that t trusts.
+// An empty host is not checked. It returns nil if t was not made by LoadTLS.
 func (t *TLS) CheckMember(host string) error {
 	if t == nil || t.pair == nil {
 		return nil
@@ -41,20 +42,27 @@ func (t *TLS) CheckMember(host string) error {
 	if err != nil {
 		return err
 	}
-	err = mux.VerifyMember([][]*x509.Certificate{{cert.Leaf}})
-	if err == nil && !slices.Contains(cert.Leaf.ExtKeyUsage, x509.ExtKeyUsageClientAuth) {
-		err = errors.New("it lacks the extended key usage clientAuth")
-	}
-	if err == nil && host != "" {
-		err = cert.Leaf.VerifyHostname(host)
-	}
-	if err != nil {
+	if err := checkMember(cert.Leaf, host); err != nil {
 		return &leases.InvalidError{
 			Field: "--cert", Value: t.pair.certFile,
 			Want: fmt.Sprintf("a member certificate for the advertised host (%v)", err),
 		}
 	}
+	t.pair.mu.Lock()
+	defer t.pair.mu.Unlock()
+	t.pair.memberHost = &host
 	return nil
+}
+
+func checkMember(leaf *x509.Certificate, host string) error {
+	err := mux.VerifyMember([][]*x509.Certificate{{leaf}})
+	if err == nil && !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageClientAuth) {
+		err = errors.New("it lacks the extended key usage clientAuth")
+	}
+	if err == nil && host != "" {
+		err = leaf.VerifyHostname(host)
+	}
+	return err
 }
 
 // CertificateStatus describes the certificate from LoadTLS.
@@ -129,7 +137,7 @@ var ErrTLS = mux.ErrTLS
 
 // LoadTLS reads a certificate, its key and the CA certificates from PEM files. It reloads the
 // certificate and key when their files change, so rotation needs no restart. If the new files are
-// unusable, it keeps the old pair until that expires. The CA file is read only once.
+// unusable or not valid yet, it keeps the old pair until that expires. The CA file is read only once.
 func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 	for _, f := range []struct{ what, path string }{{"certificate", certFile}, {"key", keyFile}, {"CA", caFile}} {
 		if f.path == "" {
@@ -225,6 +233,10 @@ type keyPair struct {
 	expiring *x509.Certificate // the first in the chain of loaded to expire
 	read     [2]os.FileInfo    // the files at the last load attempt; nil if missing
 	readErr  error             // the result of that attempt
+	retryAt  time.Time         // when their certificate becomes valid, if that was in the future
+	trusted  bool              // a loaded certificate has had a chain to roots
+
+	memberHost *string // nil for a client; see CheckMember
 }
 
 // current returns the files' certificate, or the last good one. If that or one of its CAs has
@@ -233,12 +245,10 @@ func (k *keyPair) current() (*tls.Certificate, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	now := [2]os.FileInfo{stat(k.certFile), stat(k.keyFile)}
-	if !unchanged(k.read[0], now[0]) || !unchanged(k.read[1], now[1]) || k.loaded == nil {
-		k.read = now
-		var cert *tls.Certificate
-		if cert, k.readErr = readKeyPair(k.certFile, k.keyFile); k.readErr == nil {
-			k.loaded, k.expiring = cert, firstToExpire(cert, k.roots)
-		}
+	if !unchanged(k.read[0], now[0]) || !unchanged(k.read[1], now[1]) || k.loaded == nil ||
+		!k.retryAt.IsZero() && time.Now().After(k.retryAt) {
+		k.read, k.retryAt = now, time.Time{}
+		k.readErr = k.load()
 	}
 	if k.loaded == nil {
 		return nil, k.readErr
@@ -252,9 +262,34 @@ func (k *keyPair) current() (*tls.Certificate, error) {
 	return k.loaded, nil
 }
 
-// firstToExpire returns the certificate that expires first in cert's longest-lived chain to one of
-// roots. If only the other side trusts its CA, it considers the certificates that cert presents.
-func firstToExpire(cert *tls.Certificate, roots *x509.CertPool) *x509.Certificate {
+// load reads the files. It keeps the previous certificate if peers would reject theirs, because open connections
+// would hide that until the next failover. The caller must hold mu.
+func (k *keyPair) load() error {
+	cert, err := readKeyPair(k.certFile, k.keyFile)
+	if err != nil {
+		return err
+	}
+	expiring, chainErr := firstToExpire(cert, k.roots)
+	if k.loaded != nil {
+		if time.Now().Before(cert.Leaf.NotBefore) {
+			k.retryAt, err = cert.Leaf.NotBefore, checkValidity(cert.Leaf)
+		} else if k.memberHost != nil {
+			err = checkMember(cert.Leaf, *k.memberHost)
+			if _, unknown := errors.AsType[x509.UnknownAuthorityError](chainErr); unknown && k.trusted {
+				err = fmt.Errorf("%w; add its CA to the CA file, and restart the members", chainErr)
+			}
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("certificate file %s: %w", k.certFile, err)
+	}
+	k.loaded, k.expiring, k.trusted = cert, expiring, k.trusted || chainErr == nil
+	return nil
+}
+
+// firstToExpire returns the certificate that expires first in cert's longest-lived chain to one of roots. Without
+// a chain, as when only the other side trusts its CA, it considers what cert presents, and also returns the cause.
+func firstToExpire(cert *tls.Certificate, roots *x509.CertPool) (*x509.Certificate, error) {
 	opts := x509.VerifyOptions{
 		Roots: roots, Intermediates: x509.NewCertPool(), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	}
@@ -274,13 +309,13 @@ func firstToExpire(cert *tls.Certificate, roots *x509.CertPool) *x509.Certificat
 	}
 	byExpiry := func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
 	if err != nil {
-		return slices.MinFunc(presented, byExpiry)
+		return slices.MinFunc(presented, byExpiry), err
 	}
 	var ends []*x509.Certificate
 	for _, chain := range chains {
 		ends = append(ends, slices.MinFunc(chain, byExpiry))
 	}
-	return slices.MaxFunc(ends, byExpiry)
+	return slices.MaxFunc(ends, byExpiry), nil
 }
 
 func stat(file string) os.FileInfo {

@@ -1,14 +1,18 @@
 package transport_test
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"errors"
+	"fmt"
+	"net"
 	"os"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/credentials"
@@ -296,6 +300,41 @@ func TestCertificatesAreReloaded(t *testing.T) {
 	if got := subject(); got != "a longer name" {
 		t.Errorf("with no file: got %q, want the last good one", got)
 	}
+}
+
+func TestMemberKeepsItsCertificateIfPeersWouldRejectTheNewOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ca, other := newTestCA(t), newTestCA(t)
+		certFile, keyFile := ca.issue("n1")
+		loaded, err := transport.LoadTLS(certFile, keyFile, ca.caFile)
+		if err = cmp.Or(err, loaded.CheckMember("127.0.0.1")); err != nil {
+			t.Fatal(err)
+		}
+		for _, tt := range []struct {
+			want   string
+			ca     *testCA
+			change func(*x509.Certificate)
+		}{
+			{"unknown authority", other, func(*x509.Certificate) {}},
+			{"not 127.0.0.1", ca, func(c *x509.Certificate) { c.IPAddresses[0] = net.IPv6loopback }},
+			{"clientAuth", ca, func(c *x509.Certificate) { c.ExtKeyUsage = c.ExtKeyUsage[1:] }},
+			{"not valid before", ca, func(c *x509.Certificate) { c.NotBefore = time.Now().Add(time.Minute) }},
+		} {
+			newCert, newKey := tt.ca.issue("new", tt.change)
+			if err := errors.Join(os.Rename(newCert, certFile), os.Rename(newKey, keyFile)); err != nil {
+				t.Fatal(err)
+			}
+			s := loaded.Status()
+			if s.Leaf.Subject.CommonName != "n1" || s.Err != nil ||
+				!strings.Contains(fmt.Sprint(s.ReloadErr), tt.want) {
+				t.Errorf("%s: uses %v with %v, and the reload returned %v", tt.want, s.Leaf.Subject, s.Err, s.ReloadErr)
+			}
+		}
+		time.Sleep(2 * time.Minute)
+		if s := loaded.Status(); s.Leaf.Subject.CommonName != "new" || s.ReloadErr != nil {
+			t.Errorf("once the new one is valid: uses %v, and the reload returned %v", s.Leaf.Subject, s.ReloadErr)
+		}
+	})
 }
 
 func TestDerivedKeyDependsOnlyOnLabelAndPrivateKey(t *testing.T) {

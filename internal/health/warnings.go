@@ -77,14 +77,8 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 			"give every member the same revoked list, and send it SIGHUP")
 	}
 	if some, others := v.disagree(member.GetPolicyRules); others != "" {
-		add(
-			fmt.Sprintf(
-				"the policy rules of %s differ from those of %s, so a new leader may deny a holder",
-				some,
-				others,
-			),
-			"give every member the same rules, and send it SIGHUP",
-		)
+		const cause = "the policy rules or issuers of %s differ from those of %s, so a new leader may deny a holder"
+		add(fmt.Sprintf(cause, some, others), "give every member the same policy, and send it SIGHUP")
 	}
 	return problems
 }

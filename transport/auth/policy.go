@@ -139,7 +139,11 @@ func (p *Policy) Reload(own ...*x509.Certificate) error {
 	if p.reloadFailed.Store(err != nil); err != nil {
 		return fmt.Errorf("policy %s: %w", p.file, err)
 	}
-	rules, _ := json.Marshal(next.rules) // it holds only strings and numbers
+	issuers := map[string][2]string{} // without the CAs, which may differ by site
+	for url, i := range next.issuers {
+		issuers[url] = [2]string{i.Name, i.Audience}
+	}
+	rules, _ := json.Marshal([]any{next.rules, issuers}) // they hold only strings and numbers
 	next.revokedDigest, next.rulesDigest = next.revoked.digest(), digest(rules)
 	if p.current.Store(next); old != nil {
 		close(old.replaced)
@@ -147,7 +151,7 @@ func (p *Policy) Reload(own ...*x509.Certificate) error {
 	return nil
 }
 
-// Rules returns a digest of the rules, for comparing members. It ignores comments and formatting.
+// Rules returns a digest of the rules and issuers, for comparing members. It ignores comments and formatting.
 func (p *Policy) Rules() string {
 	if p == nil {
 		return digest(nil)

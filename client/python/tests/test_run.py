@@ -41,8 +41,9 @@ def test_run_outlasts_a_denial(proxy: Proxy, cluster: Cluster, name: str) -> Non
     deny("run/start", 100)
     with pytest.raises(coordd.AccessDenied):
         coordd.Client(proxy.url).run(name, never, key="other")
-    deny("acquire", 100)
-    assert coordd.Client([proxy.url, cluster.url]).run(name, print, key="new").outcome == "completed"
+    for status, code in (403, "PERMISSION_DENIED"), (401, "UNAUTHENTICATED"):
+        deny("acquire", 100, status, code)
+        assert coordd.Client([proxy.url, cluster.url]).run(name, print, key=code).outcome == "completed"
 
 
 def test_runs_reads_every_page(client: coordd.Client, name: str) -> None:

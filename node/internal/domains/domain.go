@@ -121,7 +121,7 @@ func (d *Domain) run() {
 			return
 		case req != nil:
 			d.exchange(req)
-		case d.Lessor != nil && d.failures == 0 && (d.releaseIfIdle() || d.moveIfPinned()):
+		case d.Lessor != nil && d.failures == 0 && (d.releaseIfIdle() || d.move()):
 			return
 		default:
 			d.sleep(wake)

@@ -52,6 +52,8 @@ type Cluster interface {
 type Member struct {
 	Name, Site, Address string
 	Domains             int // how many it holds
+	// Expiring is set if the certificate of this node is invalid, or that of another member is about to be.
+	Expiring bool
 }
 
 // Config configures a Manager. All fields except Sites are required.
@@ -181,7 +183,10 @@ func (m *Manager) pinnedElsewhere(domain string) []Member {
 	if self.Site == site {
 		return nil
 	}
-	return slices.DeleteFunc(m.successors(domain, self, others), func(o Member) bool { return o.Site != site })
+	return slices.DeleteFunc(
+		m.successors(domain, self, others),
+		func(o Member) bool { return o.Site != site || o.Expiring },
+	)
 }
 
 // awaitsPinnedSite reports whether to leave a free domain to its site. If the site does not take it

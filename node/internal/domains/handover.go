@@ -72,16 +72,21 @@ func (d *Domain) leave() {
 	d.handOver(successors)
 }
 
-// moveIfPinned hands the domain over to the site that it is pinned to, and reports whether it did.
-func (d *Domain) moveIfPinned() bool {
-	if d.manager.cfg.Clock.Now().Before(d.moveAfter) {
+// move hands the domain over to the site that it is pinned to, or away from a member that no new client can
+// connect to. It reports whether it did.
+func (d *Domain) move() bool {
+	m := d.manager
+	if m.cfg.Clock.Now().Before(d.moveAfter) {
 		return false
 	}
-	pinned := d.manager.pinnedElsewhere(d.name)
-	if len(pinned) == 0 || d.manager.cfg.Cluster.InGrace() { // a grace period rejects the replacement (D5)
+	better := m.pinnedElsewhere(d.name)
+	if self, others := m.cfg.Cluster.Members(); self.Expiring {
+		better = slices.DeleteFunc(m.successors(d.name, self, others), func(o Member) bool { return o.Expiring })
+	}
+	if len(better) == 0 || m.cfg.Cluster.InGrace() { // a grace period rejects the replacement (D5)
 		return false
 	}
-	d.handOver(pinned)
+	d.handOver(better)
 	return true
 }
 

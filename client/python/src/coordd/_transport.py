@@ -94,7 +94,7 @@ def concerns_lease(err: Error, final: Callable[[Error], bool]) -> bool:
 
 def is_denial(err: Error) -> bool:
     """Report whether a member's configuration, and not an argument, made it reject a request."""
-    return err.code == "PERMISSION_DENIED" or err.code == "INVALID" and "field" not in err.details
+    return err.code in ("PERMISSION_DENIED", "UNAUTHENTICATED") or err.code == "INVALID" and "field" not in err.details
 
 
 class Response(NamedTuple):
