@@ -32,7 +32,7 @@ func (c *Client) DueKey(
 	ctx context.Context, name string, s *runs.Schedule, started time.Time,
 ) (key string, _ runs.Job, _ error) {
 	job, err := c.setSchedule(ctx, name, s, func(job runs.Job) (err error) {
-		key, err = job.Key(s, started, time.Now())
+		key, err = job.Key(s, started, started.Add(time.Since(started))) // the clock may have been set since
 		return err
 	})
 	return key, job, err

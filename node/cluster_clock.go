@@ -8,7 +8,6 @@ import (
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node/internal/directory"
 )
 
@@ -44,43 +43,64 @@ func (e *env) baseOf(unixMs int64) time.Duration {
 	return time.Duration(unixMs)*time.Millisecond - time.Duration(e.clock.Now())
 }
 
-// sample returns the bases of the reachable members in order, this member's own, and the size of the cluster.
-func (c *clusterClock) sample() (bases []time.Duration, own time.Duration, members int) {
-	own = c.baseOf(c.wallTime().UnixMilli())
-	bases = append(bases, own)
-	for _, p := range c.dir.Reachable() {
-		if p.ClockBase != 0 {
-			bases = append(bases, p.ClockBase)
-		}
+// agreedUnixMs returns the time by the latest majority, or 0. A member that restarts learns it from the others.
+func (c *clusterClock) agreedUnixMs() int64 {
+	if base := c.agreed.Load(); base != 0 {
+		return time.Duration(base + int64(c.clock.Now())).Milliseconds()
 	}
-	slices.Sort(bases)
-	root, _ := c.driver.root()
-	return bases, own, max(len(bases), len(root.Members))
+	return 0
 }
 
-// choose returns the base to trust, and whether most members agree with it. Without a majority, as when one of
-// two sites is wrong, it stays close to the last one. Failing that, it prefers a late job to an early one.
-func (c *clusterClock) choose(bases []time.Duration, members int) (base time.Duration, majority bool) {
-	base = bases[(len(bases)-1)/2]
+// clockSample is what a member knows of the clocks at one moment.
+type clockSample struct {
+	now     time.Time       // by this member's own clock
+	own     time.Duration   // the base of that
+	bases   []time.Duration // of the reachable members, in order
+	agreed  time.Duration   // of the latest majority that this member or another has seen, or 0
+	members int             // in the root register; 0 if unknown
+}
+
+func (c *clusterClock) sample() clockSample {
+	root, _ := c.driver.root()
+	s := clockSample{now: c.wallTime(), agreed: time.Duration(c.agreed.Load()), members: len(root.Members)}
+	s.own = c.baseOf(s.now.UnixMilli())
+	s.bases = append(s.bases, s.own)
+	latest := map[string]directory.Peer{} // a member that restarts without data briefly has two entries
+	for _, p := range c.dir.Reachable() {
+		if s.agreed = cmp.Or(
+			s.agreed,
+			p.AgreedClockBase,
+		); p.ClockBase != 0 &&
+			p.LastContact > latest[p.Name].LastContact {
+			latest[p.Name] = p
+		}
+	}
+	for _, p := range latest {
+		s.bases = append(s.bases, p.ClockBase)
+	}
+	slices.Sort(s.bases)
+	return s
+}
+
+// trusted returns the base that most members agree on. Without a majority, as when one of two sites is wrong,
+// it keeps to the latest one, and known is false if there was none. It then prefers a late job to an early one.
+func (s clockSample) trusted() (base time.Duration, known bool) {
+	base = s.bases[(len(s.bases)-1)/2]
 	var agree int
-	for _, b := range bases {
+	for _, b := range s.bases {
 		if (b - base).Abs() <= clockTolerance {
 			agree++
 		}
 	}
-	last := time.Duration(c.agreed.Load())
-	if majority = agree > max(members/2, 1); majority || last == 0 { // a cluster begins with one member
-		return base, majority
+	if agree > max(s.members, len(s.bases))/2 {
+		return base, true
 	}
-	return slices.MinFunc(bases, func(a, b time.Duration) int {
-		return cmp.Compare((a - last).Abs(), (b - last).Abs())
-	}), false
+	return cmp.Or(s.agreed, base), s.agreed != 0
 }
 
 // offset returns how far a clock is ahead of the cluster's, or 0 if they agree. A base of 0 means unknown.
-func (c *clusterClock) offset(base time.Duration) time.Duration {
-	bases, _, members := c.sample()
-	if trusted, _ := c.choose(bases, members); base != 0 && (base-trusted).Abs() > clockTolerance {
+func (s clockSample) offset(base time.Duration) time.Duration {
+	if trusted, _ := s.trusted(); base != 0 && (base-trusted).Abs() > clockTolerance {
 		return base - trusted
 	}
 	return 0
@@ -88,8 +108,8 @@ func (c *clusterClock) offset(base time.Duration) time.Duration {
 
 // now returns the cluster's time of day.
 func (c *clusterClock) now() time.Time {
-	own := c.wallTime()
-	return own.Add(-c.offset(c.baseOf(own.UnixMilli())))
+	s := c.sample()
+	return s.now.Add(-s.offset(s.own))
 }
 
 // check returns an error if now may be far off. The caller should then ask another member.
@@ -97,12 +117,13 @@ func (c *clusterClock) check() error {
 	if c.agreed.Load() != 0 {
 		return nil
 	}
-	bases, _, members := c.sample()
-	n := len(bases)
-	if n == 1 && members > 1 && c.clock.Now().Sub(c.started) < c.cfg.ElectionTimeout {
+	s := c.sample()
+	_, known := s.trusted()
+	switch gap := s.bases[len(s.bases)-1] - s.bases[0]; {
+	case known:
+	case len(s.bases) == 1 && c.clock.Now().Sub(c.started) < c.cfg.ElectionTimeout:
 		return errs.Errorf(leases.ErrUnavailable, "%s has not compared its clock with the others' yet", c.cfg.Name)
-	}
-	if gap := bases[n/2] - bases[(n-1)/2]; gap > runs.MinRetention {
+	case gap > c.cfg.RunRetention/2: // records could expire too early
 		return errs.Errorf(leases.ErrUnavailable,
 			"the members' clocks differ by %v, and %s cannot tell which are right; see coordd status",
 			gap.Round(time.Second), c.cfg.Name)
@@ -110,13 +131,13 @@ func (c *clusterClock) check() error {
 	return nil
 }
 
-// refresh follows each round of probes. A part of a round could show a false majority.
+// refresh follows each round of probes.
 func (c *clusterClock) refresh() {
-	bases, own, members := c.sample()
-	if base, majority := c.choose(bases, members); majority {
+	s := c.sample()
+	if base, known := s.trusted(); known && s.members > 1 { // the first member of a cluster is no evidence
 		c.agreed.Store(int64(base))
 	}
-	offset := c.offset(own)
+	offset := s.offset(s.own)
 	if offset != 0 && !c.wrong {
 		c.log.Warn("this member's clock differs from the others'; using theirs for jobs",
 			"ahead", offset.Round(time.Second))

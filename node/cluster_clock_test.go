@@ -3,6 +3,8 @@ package node_test
 import (
 	"context"
 	"errors"
+	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -20,15 +22,17 @@ const year = 365 * 24 * time.Hour
 type skewedCluster struct {
 	*secured
 	offsets []atomic.Int64
+	configs []node.Config
 }
 
 func startSkewed(t *testing.T, offsets ...time.Duration) skewedCluster {
-	s, next := skewedCluster{offsets: make([]atomic.Int64, len(offsets))}, 0
+	s := skewedCluster{offsets: make([]atomic.Int64, len(offsets))}
 	s.set(offsets...)
 	s.secured = startSecured(t, len(offsets), allowCerts, withArbiter(arbiter.NewMemory()), func(cfg *node.Config) {
-		offset := &s.offsets[next]
-		next++
+		offset := &s.offsets[len(s.configs)]
 		nodehook.Set(cfg, nodehook.Hooks{Now: func() time.Time { return time.Now().Add(time.Duration(offset.Load())) }})
+		cfg.Metrics = nil
+		s.configs = append(s.configs, *cfg)
 	})
 	return s
 }
@@ -44,11 +48,14 @@ func (s skewedCluster) awaitOffsets(want ...time.Duration) {
 	s.t.Helper()
 	eventually(s.t, "the members have compared their clocks", func() bool {
 		for _, n := range s.nodes {
+			var got []time.Duration
 			members := n.Status().Members
+			slices.SortFunc(members, func(a, b node.Member) int { return strings.Compare(a.Name, b.Name) })
 			for _, m := range members {
-				if m.ClockOffset.Round(time.Minute) != want[m.Name[1]-'1'] || len(members) < len(want) {
-					return false
-				}
+				got = append(got, m.ClockOffset.Round(time.Minute))
+			}
+			if !slices.Equal(got, want) {
+				return false
 			}
 		}
 		return true
@@ -69,6 +76,21 @@ func TestJobsFollowMostMembersClocks(t *testing.T) {
 			t.Errorf("%v: got the times %v and %v, and %v", offsets, job.Now, run.StartedAt, err)
 		}
 	}
+}
+
+func TestRestartedMemberKeepsToTheLastMajority(t *testing.T) {
+	t.Parallel()
+	s := startSkewed(t, 0, 0, 0, 0)
+	s.awaitCandidates()
+	s.set(-year, -year, 0, 0)
+	s.awaitOffsets(-year, -year, 0, 0)
+	i := 0
+	if s.nodes[0].Status().Serving {
+		i = 1
+	}
+	stop(t, s.nodes[i])
+	s.nodes[i] = start(t, s.configs[i])
+	s.awaitOffsets(-year, -year, 0, 0)
 }
 
 func TestMemberThatCannotTellTheTimeRecordsNoRuns(t *testing.T) {

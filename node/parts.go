@@ -158,6 +158,7 @@ func (p *parts) connect(e *env) {
 	*p.peers = peerServer{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, members: p.members,
 		lessors: p.lessors, syncer: p.syncer, domains: p.domains, admin: p.admin, floors: p.floors, links: p.links,
+		timeOfDay: p.timeOfDay,
 	}
 	*p.cluster = domainCluster{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, lessors: p.lessors, router: p.router, tokens: p.tokens,

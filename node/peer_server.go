@@ -28,17 +28,18 @@ import (
 type peerServer struct {
 	peerv1.UnimplementedPeerServer
 	*env
-	dir     *directory.Directory
-	local   *localMember
-	driver  *authorityDriver
-	prober  *prober
-	links   *linkChecker
-	members *membership
-	lessors *lessorManager
-	syncer  *statesync.Syncer
-	domains *domains.Manager
-	admin   *adminServer
-	floors  *floorKeeper
+	dir       *directory.Directory
+	local     *localMember
+	driver    *authorityDriver
+	timeOfDay *clusterClock
+	prober    *prober
+	links     *linkChecker
+	members   *membership
+	lessors   *lessorManager
+	syncer    *statesync.Syncer
+	domains   *domains.Manager
+	admin     *adminServer
+	floors    *floorKeeper
 }
 
 // Floors returns the floors that have risen since the caller's last request.
@@ -120,6 +121,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 		ClientCapacity:     uint32(p.cfg.clientCapacity(p.cpus.Available())),
 		ShortOfCpu:         p.cpus.Short(),
 		NowUnixMs:          p.wallTime().UnixMilli(),
+		AgreedUnixMs:       p.timeOfDay.agreedUnixMs(),
 		TicketKey:          p.gate.TicketKeys().Own(),
 		ArbiterRoundTripUs: uint32(p.clientCalls.FastestRoundTrip().Microseconds()),
 	}

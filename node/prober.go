@@ -200,7 +200,7 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 		e.Security, e.Clients = resp.GetSecurity(), int(resp.GetClients())
 		e.ClientCapacity, e.ShortOfCPU = int(resp.GetClientCapacity()), resp.GetShortOfCpu()
 		e.ArbiterRoundTrip = time.Duration(resp.GetArbiterRoundTripUs()) * time.Microsecond
-		e.ClockBase = pr.baseOf(resp.GetNowUnixMs())
+		e.ClockBase, e.AgreedClockBase = pr.baseOf(resp.GetNowUnixMs()), pr.baseOf(resp.GetAgreedUnixMs())
 		if resp.GetAcceptingEpoch() != 0 && resp.GetLeaderId() == e.ID {
 			e.GrantingAt = e.LastContact
 		}

@@ -237,19 +237,17 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 	m := Member{
 		Name: identity.NameOf(string(server.ID)), ServerID: string(server.ID), Voter: server.Suffrage == raft.Voter,
 	}
-	if m.ServerID == rp.local.identity().ServerID() {
+	if clocks := rp.timeOfDay.sample(); m.ServerID == rp.local.identity().ServerID() {
 		m.Address, m.Site, m.Reachable, m.Unsynced = rp.cfg.Advertise, rp.cfg.Site, true, !rp.syncer.Synced()
 		m.FailedStores, m.StoreErrors = failedStores(rp.cfg.Arbiter)
-		m.ClockOffset = rp.timeOfDay.offset(rp.baseOf(rp.wallTime().UnixMilli()))
+		m.ClockOffset = clocks.offset(clocks.own)
 		m.Release, m.MaxFeatureLevel = rp.build.Release, rp.build.MaxLevel
 		m.security, m.ShortOfCPU, m.ArbiterRoundTrip = rp.security(), rp.cpus.Short(), rp.clientCalls.FastestRoundTrip()
 	} else {
 		e, alive := rp.dir.Alive(m.ServerID)
 		m.Address, m.Site, m.Reachable, m.RoundTrip, m.Unsynced = e.Address, e.Site, alive, e.RoundTrip, e.Unsynced
 		m.NoArbiter = e.NoArbiter && rp.driver.inUse()
-		m.ShortOfCPU, m.ArbiterRoundTrip, m.ClockOffset = e.ShortOfCPU, e.ArbiterRoundTrip, rp.timeOfDay.offset(
-			e.ClockBase,
-		)
+		m.ShortOfCPU, m.ArbiterRoundTrip, m.ClockOffset = e.ShortOfCPU, e.ArbiterRoundTrip, clocks.offset(e.ClockBase)
 		m.FailedStores, m.StoreErrors = slices.Clone(e.FailedStores), slices.Clone(e.StoreErrors)
 		m.Release, m.MaxFeatureLevel, m.security = e.Release, e.MaxLevel, e.Security
 		if cause, failed := rp.prober.tlsErrors.Load(e.Address); failed && !alive {

@@ -61,7 +61,7 @@ type Peer struct {
 	Unsynced                       bool             // as reported by the peer
 	NoArbiter                      bool             // as reported by the peer
 	ArbiterRoundTrip               time.Duration    // as reported by the peer; 0 if unknown
-	ClockBase                      time.Duration    // its Unix time when Config.Clock was at zero; 0 if unknown
+	ClockBase, AgreedClockBase     time.Duration    // its times in Hello, as of Config.Clock's zero; 0 if unknown
 	ShortOfCPU                     bool             // as reported by the peer
 	Clients, ClientCapacity        int              // as reported by the peer
 	Duplicates                     []*peerv1.Node   // as reported by the peer; read-only

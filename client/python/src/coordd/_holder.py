@@ -147,9 +147,9 @@ class Holder:
                 check=self._check_canceled,
             ).body
 
-        started = time.time()
+        started, began = time.time(), now()
         found = ask(started)
-        behind = int(found.get("now_unix_ms", 0)) / 1000 - time.time()
+        behind = int(found.get("now_unix_ms", 0)) / 1000 - (started + now() - began)  # the clock may have been set since
         if behind > MIN_RETENTION and ask(started + behind)["key"] != found["key"]:
             raise Error(
                 f"the scheduler's clock is {behind:.0f} s behind the cluster's, "

@@ -9,13 +9,14 @@
 package peerv1
 
 import (
+	reflect "reflect"
+	sync "sync"
+	unsafe "unsafe"
+
 	v1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	v11 "github.com/coordd/coordd/transport/api/coordd/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
-	reflect "reflect"
-	sync "sync"
-	unsafe "unsafe"
 )
 
 const (
@@ -1539,6 +1540,7 @@ type HelloResponse struct {
 	TicketKey          []byte                 `protobuf:"bytes,27,opt,name=ticket_key,json=ticketKey,proto3" json:"ticket_key,omitempty"`                                 // the node's secret for reconnect tickets; empty if its policy revokes nobody
 	ArbiterRoundTripUs uint32                 `protobuf:"varint,28,opt,name=arbiter_round_trip_us,json=arbiterRoundTripUs,proto3" json:"arbiter_round_trip_us,omitempty"` // as in coordd.v1.Member
 	NowUnixMs          int64                  `protobuf:"varint,29,opt,name=now_unix_ms,json=nowUnixMs,proto3" json:"now_unix_ms,omitempty"`                              // by the node's own clock
+	AgreedUnixMs       int64                  `protobuf:"varint,30,opt,name=agreed_unix_ms,json=agreedUnixMs,proto3" json:"agreed_unix_ms,omitempty"`                     // by the clocks of the latest majority that agreed; 0 if none is known
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1751,6 +1753,13 @@ func (x *HelloResponse) GetArbiterRoundTripUs() uint32 {
 func (x *HelloResponse) GetNowUnixMs() int64 {
 	if x != nil {
 		return x.NowUnixMs
+	}
+	return 0
+}
+
+func (x *HelloResponse) GetAgreedUnixMs() int64 {
+	if x != nil {
+		return x.AgreedUnixMs
 	}
 	return 0
 }
@@ -2246,7 +2255,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xd2\a\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xf8\a\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -2279,7 +2288,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\n" +
 	"ticket_key\x18\x1b \x01(\fR\tticketKey\x121\n" +
 	"\x15arbiter_round_trip_us\x18\x1c \x01(\rR\x12arbiterRoundTripUs\x12\x1e\n" +
-	"\vnow_unix_ms\x18\x1d \x01(\x03R\tnowUnixMsJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\xb9\x01\n" +
+	"\vnow_unix_ms\x18\x1d \x01(\x03R\tnowUnixMs\x12$\n" +
+	"\x0eagreed_unix_ms\x18\x1e \x01(\x03R\fagreedUnixMsJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\xb9\x01\n" +
 	"\bSecurity\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18\x01 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
 	"\x10policy_unhealthy\x18\x02 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
@@ -2327,49 +2337,52 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
-var file_coordd_peer_v1_peer_proto_goTypes = []any{
-	(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
-	(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
-	(*SurveyRequest)(nil),                  // 2: coordd.peer.v1.SurveyRequest
-	(*SurveyResponse)(nil),                 // 3: coordd.peer.v1.SurveyResponse
-	(*DelegateRequest)(nil),                // 4: coordd.peer.v1.DelegateRequest
-	(*DelegateResponse)(nil),               // 5: coordd.peer.v1.DelegateResponse
-	(*TakeDomainRequest)(nil),              // 6: coordd.peer.v1.TakeDomainRequest
-	(*TakeDomainResponse)(nil),             // 7: coordd.peer.v1.TakeDomainResponse
-	(*Domain)(nil),                         // 8: coordd.peer.v1.Domain
-	(*StreamFrame)(nil),                    // 9: coordd.peer.v1.StreamFrame
-	(*StreamHandshake)(nil),                // 10: coordd.peer.v1.StreamHandshake
-	(*StreamFragment)(nil),                 // 11: coordd.peer.v1.StreamFragment
-	(*PromiseRequest)(nil),                 // 12: coordd.peer.v1.PromiseRequest
-	(*PromiseResponse)(nil),                // 13: coordd.peer.v1.PromiseResponse
-	(*ForwardRenewalsRequest)(nil),         // 14: coordd.peer.v1.ForwardRenewalsRequest
-	(*ForwardRenewalsResponse)(nil),        // 15: coordd.peer.v1.ForwardRenewalsResponse
-	(*AdminRequest)(nil),                   // 16: coordd.peer.v1.AdminRequest
-	(*AdminResponse)(nil),                  // 17: coordd.peer.v1.AdminResponse
-	(*Node)(nil),                           // 18: coordd.peer.v1.Node
-	(*HelloRequest)(nil),                   // 19: coordd.peer.v1.HelloRequest
-	(*HelloResponse)(nil),                  // 20: coordd.peer.v1.HelloResponse
-	(*Security)(nil),                       // 21: coordd.peer.v1.Security
-	(*JoinRequest)(nil),                    // 22: coordd.peer.v1.JoinRequest
-	(*JoinResponse)(nil),                   // 23: coordd.peer.v1.JoinResponse
-	(*ConfirmRequest)(nil),                 // 24: coordd.peer.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),                // 25: coordd.peer.v1.ConfirmResponse
-	(*ForwardRenewalsRequest_Renewal)(nil), // 26: coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	(*v1.RemoveRequest)(nil),               // 27: coordd.admin.v1.RemoveRequest
-	(*v1.TransferLeadershipRequest)(nil),   // 28: coordd.admin.v1.TransferLeadershipRequest
-	(*v1.BreakRequest)(nil),                // 29: coordd.admin.v1.BreakRequest
-	(*v1.HandoverRequest)(nil),             // 30: coordd.admin.v1.HandoverRequest
-	(*v1.AdoptRequest)(nil),                // 31: coordd.admin.v1.AdoptRequest
-	(*v1.RaiseEpochRequest)(nil),           // 32: coordd.admin.v1.RaiseEpochRequest
-	(*v1.RemoveResponse)(nil),              // 33: coordd.admin.v1.RemoveResponse
-	(*v1.TransferLeadershipResponse)(nil),  // 34: coordd.admin.v1.TransferLeadershipResponse
-	(*v1.BreakResponse)(nil),               // 35: coordd.admin.v1.BreakResponse
-	(*v1.HandoverResponse)(nil),            // 36: coordd.admin.v1.HandoverResponse
-	(*v1.AdoptResponse)(nil),               // 37: coordd.admin.v1.AdoptResponse
-	(*v1.RaiseEpochResponse)(nil),          // 38: coordd.admin.v1.RaiseEpochResponse
-	(*v11.QuotaUse)(nil),                   // 39: coordd.v1.QuotaUse
-}
+var (
+	file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+	file_coordd_peer_v1_peer_proto_goTypes  = []any{
+		(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
+		(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
+		(*SurveyRequest)(nil),                  // 2: coordd.peer.v1.SurveyRequest
+		(*SurveyResponse)(nil),                 // 3: coordd.peer.v1.SurveyResponse
+		(*DelegateRequest)(nil),                // 4: coordd.peer.v1.DelegateRequest
+		(*DelegateResponse)(nil),               // 5: coordd.peer.v1.DelegateResponse
+		(*TakeDomainRequest)(nil),              // 6: coordd.peer.v1.TakeDomainRequest
+		(*TakeDomainResponse)(nil),             // 7: coordd.peer.v1.TakeDomainResponse
+		(*Domain)(nil),                         // 8: coordd.peer.v1.Domain
+		(*StreamFrame)(nil),                    // 9: coordd.peer.v1.StreamFrame
+		(*StreamHandshake)(nil),                // 10: coordd.peer.v1.StreamHandshake
+		(*StreamFragment)(nil),                 // 11: coordd.peer.v1.StreamFragment
+		(*PromiseRequest)(nil),                 // 12: coordd.peer.v1.PromiseRequest
+		(*PromiseResponse)(nil),                // 13: coordd.peer.v1.PromiseResponse
+		(*ForwardRenewalsRequest)(nil),         // 14: coordd.peer.v1.ForwardRenewalsRequest
+		(*ForwardRenewalsResponse)(nil),        // 15: coordd.peer.v1.ForwardRenewalsResponse
+		(*AdminRequest)(nil),                   // 16: coordd.peer.v1.AdminRequest
+		(*AdminResponse)(nil),                  // 17: coordd.peer.v1.AdminResponse
+		(*Node)(nil),                           // 18: coordd.peer.v1.Node
+		(*HelloRequest)(nil),                   // 19: coordd.peer.v1.HelloRequest
+		(*HelloResponse)(nil),                  // 20: coordd.peer.v1.HelloResponse
+		(*Security)(nil),                       // 21: coordd.peer.v1.Security
+		(*JoinRequest)(nil),                    // 22: coordd.peer.v1.JoinRequest
+		(*JoinResponse)(nil),                   // 23: coordd.peer.v1.JoinResponse
+		(*ConfirmRequest)(nil),                 // 24: coordd.peer.v1.ConfirmRequest
+		(*ConfirmResponse)(nil),                // 25: coordd.peer.v1.ConfirmResponse
+		(*ForwardRenewalsRequest_Renewal)(nil), // 26: coordd.peer.v1.ForwardRenewalsRequest.Renewal
+		(*v1.RemoveRequest)(nil),               // 27: coordd.admin.v1.RemoveRequest
+		(*v1.TransferLeadershipRequest)(nil),   // 28: coordd.admin.v1.TransferLeadershipRequest
+		(*v1.BreakRequest)(nil),                // 29: coordd.admin.v1.BreakRequest
+		(*v1.HandoverRequest)(nil),             // 30: coordd.admin.v1.HandoverRequest
+		(*v1.AdoptRequest)(nil),                // 31: coordd.admin.v1.AdoptRequest
+		(*v1.RaiseEpochRequest)(nil),           // 32: coordd.admin.v1.RaiseEpochRequest
+		(*v1.RemoveResponse)(nil),              // 33: coordd.admin.v1.RemoveResponse
+		(*v1.TransferLeadershipResponse)(nil),  // 34: coordd.admin.v1.TransferLeadershipResponse
+		(*v1.BreakResponse)(nil),               // 35: coordd.admin.v1.BreakResponse
+		(*v1.HandoverResponse)(nil),            // 36: coordd.admin.v1.HandoverResponse
+		(*v1.AdoptResponse)(nil),               // 37: coordd.admin.v1.AdoptResponse
+		(*v1.RaiseEpochResponse)(nil),          // 38: coordd.admin.v1.RaiseEpochResponse
+		(*v11.QuotaUse)(nil),                   // 39: coordd.v1.QuotaUse
+	}
+)
+
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
 	10, // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
 	11, // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
