@@ -216,6 +216,29 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 	return nil, err
 }
 
+// Foreign returns the configured addresses that lead to a cluster other than the one with this ID. It ignores
+// those that do not respond before ctx ends.
+func (c *Conn) Foreign(ctx context.Context, cluster string) []string {
+	c.mu.Lock()
+	addrs := slices.Clone(c.addrs)
+	c.mu.Unlock()
+	var calls sync.WaitGroup
+	for i, addr := range addrs {
+		calls.Go(func() {
+			addrs[i] = ""
+			if l, err := c.acquireLink(addr); err == nil {
+				defer c.releaseLink(l, false)
+				r, _ := c.nodeStatus(ctx, l, "")
+				if other := r.GetCluster().GetCluster(); other != "" && other != cluster {
+					addrs[i] = addr
+				}
+			}
+		})
+	}
+	calls.Wait()
+	return slices.DeleteFunc(addrs, func(addr string) bool { return addr == "" })
+}
+
 func (c *Conn) nodeStatus(ctx context.Context, l *link, name string) (*coorddv1.StatusResponse, error) {
 	r, err := coorddv1.NewCoorddClient(l.cc).Status(ctx, &coorddv1.StatusRequest{Name: name})
 	if err != nil {

@@ -315,8 +315,25 @@ func TestCronCountsAttemptsOfAllSchedulers(t *testing.T) {
 		t.Errorf("got %q, want a scheduler that exits", p.out.String())
 	}
 
+	dir := t.TempDir()
+	launch(t, "cron", "unsaved", "* * * * * *", "--addr", addr, "--checkpoint-dir", dir, "--",
+		"dd", "if=/dev/zero", "of="+dir+"/large", "bs=1M", "count=2").
+		waitOutput("may restore older state: run unsaved: final state", time.Minute)
+
+	first := addr
 	addr = ports.Loopback(freePorts(t, devSize))
 	launch(t, "dev", "--listen", addr, "--arbiter", "none").waitOutput("in two other terminals", time.Minute)
+	if got := command(
+		t,
+		"status",
+		"--addr",
+		first+","+addr,
+	); !strings.Contains(
+		got.stdout,
+		"another cluster, at "+addr,
+	) {
+		t.Errorf("with the addresses of two clusters: got %+v, want a warning", got)
+	}
 	if got := command(t, "cron", "job", "@yearly", "--addr", addr, "--", "true"); got.code != cli.ExitUsage ||
 		!strings.Contains(got.stderr, "needs an arbiter") {
 		t.Errorf("without an arbiter: got %+v, want code %d", got, cli.ExitUsage)

@@ -83,6 +83,9 @@ func TestRunUsage(t *testing.T) {
 			t.Errorf("%s: got %+v, want code %d and one line with %q", c.args, got, cli.ExitUsage, c.want)
 		}
 	}
+	if got := inProcess(t, "run", "job ", "true"); got.code != cli.ExitUsage {
+		t.Errorf("a name with a trailing space: got %+v, want code %d", got, cli.ExitUsage)
+	}
 	got := inProcess(t, "run", "job", "--help")
 	for _, want := range []string{"COORDD_FENCING_TOKEN", "--at-least", "--at-most", "--elect"} {
 		if got.code != 0 || !strings.Contains(got.stdout, want) {

@@ -9,6 +9,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/protojson"
@@ -50,6 +51,9 @@ NAME, it acts as coordd lease get.`,
 					return err
 				}
 				view.cluster, view.verdict = resp.GetCluster(), health.Assess(resp.GetCluster())
+				if len(op.Addrs) > 1 {
+					view.verdict.Problems = append(view.verdict.Problems, checkAddresses(ctx, c, view.cluster)...)
+				}
 				if view.granting() && view.cluster.Authority != nil && !op.JSON() {
 					view.jobs = describeJobs(ctx, c)
 				}
@@ -70,6 +74,20 @@ NAME, it acts as coordd lease get.`,
 	cmd.Flags().BoolVarP(&view.verbose, "verbose", "v", false,
 		"also show the state of the protocol, checkpoints and topics")
 	return op.Register(cmd)
+}
+
+// checkAddresses warns of addresses in another cluster. A new client would use it while the others are down.
+func checkAddresses(ctx context.Context, c *transport.Conn, own *coorddv1.ClusterStatus) []*coorddv1.Problem {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	foreign := c.Foreign(ctx, own.Cluster)
+	if len(foreign) == 0 || own.Cluster == "" {
+		return nil
+	}
+	return []*coorddv1.Problem{{
+		Cause:    "--addr also lists another cluster, at " + strings.Join(foreign, ", ") + ", so jobs may run in both",
+		NextStep: "give every client the addresses of one cluster only",
+	}}
 }
 
 // describeJobs summarizes the jobs that the caller may read. It returns "" if there are none or they

@@ -171,7 +171,10 @@ func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.
 	switch code := cli.ExitCode(t.err); {
 	case t.outcome == completed, t.outcome == skipped:
 		s.plan.finish(due)
-		if t.outcome == completed {
+		if t.outcome == completed && code == cli.ExitUnsaved {
+			s.warnf("cron %s: completed key %q, but the next run may restore older state: %s",
+				s.name, s.once.key, cli.OneLine(t.err))
+		} else if t.outcome == completed {
 			s.infof("cron %s: completed key %q", s.name, s.once.key)
 		}
 	case s.stopping && (t.outcome == failed || t.outcome == interrupted),

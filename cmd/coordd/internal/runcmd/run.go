@@ -171,6 +171,9 @@ func (o *runOptions) validate(name string, given func(flag string) bool) error {
 	if err := leases.ValidateAcquirable(name); err != nil {
 		return err
 	}
+	if name != strings.TrimSpace(name) { // it would be a second job that looks like the first
+		return cli.Usagef("invalid name %q: remove the space at its start or end", name)
+	}
 	if err := validateOwner(leases.Owner{Label: o.label, Site: o.site}); err != nil {
 		return err
 	}
