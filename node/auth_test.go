@@ -48,6 +48,7 @@ type secured struct {
 	nodes    []*node.Node
 	policies map[*node.Node]*auth.Policy
 	logs     map[*node.Node]*testWriter
+	certs    []*transport.TLS // of nodes
 }
 
 func must[T any](v T, err error) T {
@@ -80,6 +81,7 @@ func startSecured(t *testing.T, size int, rules string, changes ...func(*node.Co
 			change(&cfg)
 		}
 		n := start(t, cfg)
+		s.certs = append(s.certs, cfg.TLS)
 		s.nodes, s.policies[n], s.logs[n] = append(s.nodes, n), policy, log
 	}
 	leader := serving(t, s.nodes)

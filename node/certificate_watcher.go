@@ -7,6 +7,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/node/internal/directory"
+	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 )
 
@@ -16,17 +17,19 @@ const certificatePoll = 5 * time.Second
 // certificateWatcher reacts to changes of the member's certificate.
 type certificateWatcher struct {
 	*env
-	dir    *directory.Directory
-	local  *localMember
-	driver *authorityDriver
+	dir     *directory.Directory
+	local   *localMember
+	driver  *authorityDriver
+	domains *domains.Manager
 }
 
 // run logs reloads of the certificate, and each new problem with it. It sets env.certificate.
 func (w *certificateWatcher) run() {
-	for last := w.cfg.TLS.Status(); !last.NotAfter.IsZero() && w.ctx.Err() == nil; {
-		w.certificate.Store(new(last))
+	last := w.cfg.TLS.Status()
+	for w.certificate.Store(new(last)); !last.NotAfter.IsZero() && w.ctx.Err() == nil; {
 		w.pause(certificatePoll)
-		now := w.cfg.TLS.Status()
+		now, hasDomains := w.cfg.TLS.Status(), len(w.domains.Status()) > 0
+		w.certificate.Store(&now)
 		switch {
 		case now.Err != nil && last.Err == nil:
 			w.log.Error("the certificate is invalid, so new connections fail; replace its files", "err", now.Err)
@@ -39,7 +42,7 @@ func (w *certificateWatcher) run() {
 			w.log.Info("reloaded the certificate", "expires", now.NotAfter)
 		}
 		if last = now; now.Err != nil {
-			w.stepDown()
+			w.stepDown(hasDomains)
 		}
 	}
 }
@@ -47,7 +50,7 @@ func (w *certificateWatcher) run() {
 // stepDown transfers leadership, because Raft's open connections would let this member lead although no client can
 // connect to it. A new leader must dial a majority. Without one, the member disconnects, so that the others take over
 // through the arbiter. If their certificates are about to expire too, holders are safer on the connections they have.
-func (w *certificateWatcher) stepDown() {
+func (w *certificateWatcher) stepDown(hasDomains bool) {
 	g := w.local.raftGroup()
 	if g == nil || g.Raft.State() != raft.Leader {
 		return
@@ -63,6 +66,9 @@ func (w *certificateWatcher) stepDown() {
 	}
 	if len(valid) <= raftgroup.Voters(servers)/2 {
 		if mayTakeOver && w.driver.arbiterUsable() {
+			if hasDomains { // their handovers need the connections
+				w.pause(2 * domains.UrgentMoveDelay)
+			}
 			w.log.Warn("disconnecting from the other members, because the certificate is invalid")
 			w.gate.CloseMembers()
 		}
@@ -82,9 +88,3 @@ func (w *certificateWatcher) stepDown() {
 
 // isExpiring reports whether a member's certificate ends too soon for it to replace one whose certificate has ended.
 func isExpiring(e directory.Peer) bool { return e.CertificateEndsBefore(time.Now().Add(time.Hour)) }
-
-// hasInvalidCertificate reports whether new connections from and to this member failed as of the last poll.
-func (e *env) hasInvalidCertificate() bool {
-	cert := e.certificate.Load()
-	return cert != nil && cert.Err != nil
-}

@@ -3,6 +3,7 @@ package node
 import (
 	"cmp"
 	"crypto/rand"
+	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -376,6 +377,16 @@ func (c *Config) validateAdvertise() error {
 		host = "" // unknown until Start resolves Listen
 	}
 	return c.TLS.CheckMember(host)
+}
+
+// sharedSettings returns the flags that make a job's outcome depend on the member if they differ.
+func (c *Config) sharedSettings() map[string]string {
+	pins := sha256.Sum256(fmt.Append(nil, c.DomainSites)) // fmt sorts the keys
+	return map[string]string{
+		"max-ttl": c.MaxTTL.String(), "max-delegated-ttl": c.MaxDelegatedTTL.String(),
+		"run-retention": c.RunRetention.String(), "checkpoint-value-bytes": fmt.Sprint(c.Checkpoints.Value),
+		"domain-site": fmt.Sprintf("%x", pins[:4]),
+	}
 }
 
 func newNonce() uint64 {

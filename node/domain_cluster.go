@@ -55,6 +55,11 @@ func fullestDomainQuotas(m *domains.Manager, policy *auth.Policy) (all []*coordd
 	return all
 }
 
+func (c *domainCluster) HasInvalidCertificate() bool {
+	cert := c.certificate.Load()
+	return cert != nil && cert.Err != nil
+}
+
 func (c *domainCluster) Epoch() uint32 { return c.tokens.NewestEpoch() }
 
 func (c *domainCluster) InGrace() bool {
@@ -82,9 +87,7 @@ func (c *domainCluster) Members() (self domains.Member, others []domains.Member)
 			Name: e.Name, Site: e.Site, Address: e.Address, Domains: len(e.Domains), Expiring: isExpiring(e),
 		})
 	}
-	return domains.Member{
-		Name: c.cfg.Name, Site: c.cfg.Site, Address: c.cfg.Advertise, Expiring: c.hasInvalidCertificate(),
-	}, others
+	return domains.Member{Name: c.cfg.Name, Site: c.cfg.Site, Address: c.cfg.Advertise}, others
 }
 
 func (c *domainCluster) Silent() (silent []domains.Member) {
@@ -149,7 +152,7 @@ func (c *domainCluster) HandOver(ctx context.Context, address string, h domains.
 	if err != nil {
 		return err
 	}
-	if !c.hasInvalidCertificate() { // otherwise only the open connection works
+	if !c.HasInvalidCertificate() { // otherwise only the open connection works
 		conn, err := c.dir.NewConn(address)
 		if err != nil {
 			return err

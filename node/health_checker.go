@@ -63,7 +63,8 @@ func (e *env) security() *peerv1.Security {
 		Revocations:     e.cfg.Policy.Revocations(),
 		PolicyRules:     e.cfg.Policy.Rules(),
 	}
-	if cert := e.certificate.Load(); cert != nil && cert.Expiring {
+	cert := e.certificate.Load()
+	if s.CertificateRefused = cert != nil && cert.ReloadErr != nil; cert != nil && cert.Expiring {
 		s.CertificateExpiresUnixMs = cert.NotAfter.UnixMilli()
 	}
 	return s

@@ -38,6 +38,18 @@ func (s *secured) awaitCandidates() {
 	})
 }
 
+// expire gives members certificates that expire, and waits for that.
+func (s *secured) expire(nodes ...*node.Node) {
+	for _, n := range nodes {
+		must(pki.Member(s.dir, n.Status().Node, 3*time.Second))
+		s.certs[slices.Index(s.nodes, n)].Status() // it loads the files
+	}
+	for _, n := range nodes {
+		cert := s.certs[slices.Index(s.nodes, n)]
+		eventually(s.t, "the certificate has expired", func() bool { return cert.Status().Err != nil })
+	}
+}
+
 func TestRunOutlastsAWrongPolicy(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, 3, allowCerts, withArbiter(arbiter.NewMemory()))
@@ -74,7 +86,7 @@ func TestRunOutlastsAWrongPolicy(t *testing.T) {
 
 func TestOneMemberWithWrongIssuersHarmsNoJob(t *testing.T) {
 	t.Parallel()
-	rules := allowOnly("k8s:job", "a*")
+	rules := allowOnly("k8s:job", `a*, "@d/*"`)
 	s := startSecured(t, 3, rules)
 	leader, follower, ctx := serving(t, s.nodes), s.follower(), timeout(t)
 	s.reload(follower, "", allowCerts)
@@ -93,22 +105,12 @@ func TestOneMemberWithWrongIssuersHarmsNoJob(t *testing.T) {
 	if err := l.Err(); err != nil {
 		t.Error(err)
 	}
-	must(s.dial(s.token("job", time.Hour), follower).Acquire(ctx, "a2"))
-}
-
-func TestDelegateWithAnExpiredCertificateHandsOver(t *testing.T) {
-	tier.Require(t, tier.Integration)
-	t.Parallel()
-	s := startSecured(t, 3, allowCerts)
-	leader, delegate := serving(t, s.nodes), s.follower()
-	l := must(s.dial(s.cert("job"), delegate).Acquire(timeout(t), "@d/a"))
-	must(pki.Member(s.dir, delegate.Status().Node, -time.Second))
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // a new domain stays for 30 s
-	defer cancel()
-	s.awaitLog(delegate, "the certificate is invalid")
-	must(s.dial(s.cert("job"), leader).Acquire(ctx, "@d/b"))
-	if err := l.Err(); err != nil {
-		t.Error(err)
+	for _, name := range []string{"a2", "@d/a"} {
+		fresh := must(
+			client.Dial([]string{leader.Address(), follower.Address()}, client.WithTLS(s.token("job", time.Hour))),
+		)
+		defer fresh.Close(ctx)
+		must(fresh.Acquire(ctx, name))
 	}
 }
 
@@ -138,7 +140,7 @@ func TestLeaderWithAnExpiredCertificateStepsDown(t *testing.T) {
 	s := startSecured(t, 3, allowCerts)
 	leader, follower := serving(t, s.nodes), s.follower()
 	c := s.dial(s.cert("job"), follower)
-	must(pki.Member(s.dir, leader.Status().Node, -time.Second))
+	s.expire(leader)
 	if _, err := c.Acquire(timeout(t), "a"); err != nil {
 		t.Fatal(err)
 	}
@@ -157,13 +159,13 @@ func TestSiteTakesOverFromOneWithExpiredCertificates(t *testing.T) {
 	s.awaitCandidates()
 	valid := s.nodes[leader^2]
 	l := must(s.dial(s.cert("job"), valid).Acquire(timeout(t), "a"))
-	for _, i := range []int{leader, leader ^ 1} {
-		must(pki.Member(s.dir, s.nodes[i].Status().Node, -time.Second))
-	}
+	delegated := must(s.dial(s.cert("job"), s.nodes[leader]).Acquire(timeout(t), "@d/a"))
+	s.expire(s.nodes[leader], s.nodes[leader^1])
 	eventually(t, "the others serve", func() bool { return valid.Status().Serving })
+	must(s.dial(s.cert("job"), valid).Acquire(timeout(t), "@d/b"))
 	before := l.Deadline()
 	eventually(t, "the lease is renewed or lost", func() bool { return before.Before(l.Deadline()) || l.Err() != nil })
-	if err := l.Err(); err != nil {
+	if err := errors.Join(l.Err(), delegated.Err()); err != nil {
 		t.Error(err)
 	}
 }
@@ -206,6 +208,23 @@ func TestMemberWithWrongArbiterFlagsHarmsNoJob(t *testing.T) {
 	if _, _, err := c.RunOnce(ctx, "a", "key", func(context.Context, runs.Run) error { return nil }); err != nil {
 		t.Error(err)
 	}
+}
+
+func TestStatusWarnsOfDifferentFlagsAndARefusedCertificate(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 3, allowCerts, func(cfg *node.Config) {
+		if cfg.Name == "n2" {
+			cfg.MaxTTL = time.Minute
+		}
+	})
+	must(pki.Member(s.dir, "n3", time.Hour, "wrong.example"))
+	api := coorddv1.NewCoorddClient(s.grpc(s.member("admin"), s.nodes[0]))
+	eventually(t, "status has both warnings", func() bool {
+		r, _ := api.Status(timeout(t), &coorddv1.StatusRequest{Verdict: true})
+		p := r.GetVerdict().GetProblems()
+		return len(p) == 2 && strings.HasPrefix(p[0].Cause, "n3 cannot use the new certificate") &&
+			strings.HasPrefix(p[1].Cause, "--max-ttl of n2 differs")
+	})
 }
 
 func TestMemberWithDataAndAnotherClustersNameReportsNoArbiter(t *testing.T) {

@@ -122,6 +122,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 		ShortOfCpu:         p.cpus.Short(),
 		NowUnixMs:          p.wallTime().UnixMilli(),
 		AgreedUnixMs:       p.timeOfDay.agreedUnixMs(),
+		Settings:           p.cfg.sharedSettings(),
 		TicketKey:          p.gate.TicketKeys().Own(),
 		ArbiterRoundTripUs: uint32(p.clientCalls.FastestRoundTrip().Microseconds()),
 	}

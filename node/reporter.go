@@ -240,13 +240,13 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 	if clocks := rp.timeOfDay.sample(); m.ServerID == rp.local.identity().ServerID() {
 		m.Address, m.Site, m.Reachable, m.Unsynced = rp.cfg.Advertise, rp.cfg.Site, true, !rp.syncer.Synced()
 		m.FailedStores, m.StoreErrors = failedStores(rp.cfg.Arbiter)
-		m.ClockOffset = clocks.offset(clocks.own)
+		m.ClockOffset, m.settings = clocks.offset(clocks.own), rp.cfg.sharedSettings()
 		m.Release, m.MaxFeatureLevel = rp.build.Release, rp.build.MaxLevel
 		m.security, m.ShortOfCPU, m.ArbiterRoundTrip = rp.security(), rp.cpus.Short(), rp.clientCalls.FastestRoundTrip()
 	} else {
 		e, alive := rp.dir.Alive(m.ServerID)
 		m.Address, m.Site, m.Reachable, m.RoundTrip, m.Unsynced = e.Address, e.Site, alive, e.RoundTrip, e.Unsynced
-		m.NoArbiter = e.NoArbiter && rp.driver.inUse()
+		m.NoArbiter, m.settings = e.NoArbiter && rp.driver.inUse(), e.Settings
 		m.ShortOfCPU, m.ArbiterRoundTrip, m.ClockOffset = e.ShortOfCPU, e.ArbiterRoundTrip, clocks.offset(e.ClockBase)
 		m.FailedStores, m.StoreErrors = slices.Clone(e.FailedStores), slices.Clone(e.StoreErrors)
 		m.Release, m.MaxFeatureLevel, m.security = e.Release, e.MaxLevel, e.Security

@@ -65,7 +65,8 @@ type Member struct {
 	Release                       string        // as last reported; empty if it has not been in contact
 	MaxFeatureLevel               uint32        // the highest that Release supports
 
-	security *peerv1.Security // as reported by the member; nil if unknown
+	security *peerv1.Security  // as reported by the member; nil if unknown
+	settings map[string]string // likewise
 }
 
 // JobStateStatus describes the replication of checkpoints and topics on one node.
@@ -122,6 +123,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			CertificateExpiresUnixMs: m.security.GetCertificateExpiresUnixMs(),
 			PolicyUnhealthy:          m.security.GetPolicyUnhealthy(), Revocations: m.security.GetRevocations(),
 			PolicyRules: m.security.GetPolicyRules(), ClockOffsetMs: m.ClockOffset.Milliseconds(),
+			CertificateRefused: m.security.GetCertificateRefused(), Settings: m.settings,
 		})
 	}
 	for _, d := range s.Domains {

@@ -42,9 +42,8 @@ func (c *Conn) forwarding(visit visitor) visitor {
 		silent := err != nil && (contextDone(try) || l.cc.GetState() != connectivity.Ready)
 		s.responded = s.responded || !silent && s.domain == ""
 		foreign := errors.Is(err, leases.ErrWrongCluster)
-		referred := l.addr == s.leader && s.referrer != "" // so another member has accepted the token
 		switch {
-		case foreign, lacksKeys(err), referred && rejectsToken(err), silent && contextDone(try):
+		case foreign, rejectsToken(err), silent && contextDone(try):
 			c.markUnreachable(s, l.addr, err, retryAfterTimeout)
 		case silent:
 			c.markUnreachable(s, l.addr, err, retryAfterRefusal)

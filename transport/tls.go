@@ -137,7 +137,7 @@ var ErrTLS = mux.ErrTLS
 
 // LoadTLS reads a certificate, its key and the CA certificates from PEM files. It reloads the
 // certificate and key when their files change, so rotation needs no restart. If the new files are
-// unusable or not valid yet, it keeps the old pair until that expires. The CA file is read only once.
+// unusable, expired or not valid yet, it keeps the old pair until that expires. The CA file is read only once.
 func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 	for _, f := range []struct{ what, path string }{{"certificate", certFile}, {"key", keyFile}, {"CA", caFile}} {
 		if f.path == "" {
@@ -272,8 +272,9 @@ func (k *keyPair) load() error {
 	expiring, chainErr := firstToExpire(cert, k.roots)
 	if k.loaded != nil {
 		if time.Now().Before(cert.Leaf.NotBefore) {
-			k.retryAt, err = cert.Leaf.NotBefore, checkValidity(cert.Leaf)
-		} else if k.memberHost != nil {
+			k.retryAt = cert.Leaf.NotBefore
+		}
+		if err = cmp.Or(checkValidity(cert.Leaf), checkValidity(expiring)); err == nil && k.memberHost != nil {
 			err = checkMember(cert.Leaf, *k.memberHost)
 			if _, unknown := errors.AsType[x509.UnknownAuthorityError](chainErr); unknown && k.trusted {
 				err = fmt.Errorf("%w; add its CA to the CA file, and restart the members", chainErr)

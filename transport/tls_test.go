@@ -318,6 +318,7 @@ func TestMemberKeepsItsCertificateIfPeersWouldRejectTheNewOne(t *testing.T) {
 			{"unknown authority", other, func(*x509.Certificate) {}},
 			{"not 127.0.0.1", ca, func(c *x509.Certificate) { c.IPAddresses[0] = net.IPv6loopback }},
 			{"clientAuth", ca, func(c *x509.Certificate) { c.ExtKeyUsage = c.ExtKeyUsage[1:] }},
+			{"expired on", ca, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) }},
 			{"not valid before", ca, func(c *x509.Certificate) { c.NotBefore = time.Now().Add(time.Minute) }},
 		} {
 			newCert, newKey := tt.ca.issue("new", tt.change)

@@ -3,6 +3,7 @@ package health
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -69,6 +70,10 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 			time.UnixMilli(slices.Min(expiries)).UTC().Format(time.RFC3339)),
 			"replace it; a member with an expired one accepts no new connections")
 	}
+	if names := v.names(func(m member) bool { return m.Reachable && m.CertificateRefused }); names != "" {
+		add(names+" cannot use the new certificate files, and has kept the previous certificate",
+			"read the member's log, and correct the files before it restarts")
+	}
 	if names := v.names(func(m member) bool { return m.Reachable && m.PolicyUnhealthy }); names != "" {
 		add(names+" cannot reload the policy, or cannot reach one of its issuers", "read the member's log")
 	}
@@ -79,6 +84,18 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 	if some, others := v.disagree(member.GetPolicyRules); others != "" {
 		const cause = "the policy rules or issuers of %s differ from those of %s, so a new leader may deny a holder"
 		add(fmt.Sprintf(cause, some, others), "give every member the same policy, and send it SIGHUP")
+	}
+	flags := map[string]string{}
+	for _, m := range v.members {
+		maps.Copy(flags, m.Settings)
+	}
+	for _, flag := range slices.Sorted(maps.Keys(flags)) {
+		if some, others := v.disagree(func(m member) string { return m.Settings[flag] }); others != "" {
+			add(
+				fmt.Sprintf("--%s of %s differs from that of %s", flag, others, some),
+				"give every member the same value",
+			)
+		}
 	}
 	return problems
 }

@@ -72,6 +72,7 @@ type Peer struct {
 	GrantingAt                     clock.Instant    // time of its last response if it was a serving leader, or 0
 
 	DomainQuotas []*coorddv1.QuotaUse // as reported by the peer; read-only
+	Settings     map[string]string    // likewise
 }
 
 // New returns an empty Directory.

@@ -45,7 +45,7 @@ type Domain struct {
 	failures   int // consecutive failed requests
 	lastChange leases.Position
 	lastActive clock.Instant
-	moveAfter  clock.Instant // earliest move to the pinned site
+	servedAt   clock.Instant // when this node began to serve it
 
 	mu      sync.Mutex // guards machine; acquired after the lessor's mutex
 	machine *delegation.Machine
@@ -189,7 +189,7 @@ func (d *Domain) serve(ref leases.Ref) {
 	d.Lessor.Run(d.ctx, &d.running)
 	d.start = d.Lessor.Changes().Position()
 	d.lastChange, d.lastActive = d.start, m.cfg.Clock.Now()
-	d.moveAfter = d.lastActive.Add(moveDelay)
+	d.servedAt = d.lastActive
 	d.log.Info("serving domain", "token", uint64(ref.Token), "ttl", d.ttl, "inherited", len(d.from.Leases))
 	d.from.Leases = nil
 }

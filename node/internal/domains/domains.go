@@ -44,6 +44,8 @@ type Cluster interface {
 	Epoch() uint32
 	// InGrace reports whether the cluster is in a grace period, as far as this node knows.
 	InGrace() bool
+	// HasInvalidCertificate reports whether new connections to this node fail for that reason.
+	HasInvalidCertificate() bool
 	// LessorConfig returns the settings for a domain's lessor.
 	LessorConfig() lessor.Config
 }
@@ -51,9 +53,8 @@ type Cluster interface {
 // Member is a possible delegate.
 type Member struct {
 	Name, Site, Address string
-	Domains             int // how many it holds
-	// Expiring is set if the certificate of this node is invalid, or that of another member is about to be.
-	Expiring bool
+	Domains             int  // how many it holds
+	Expiring            bool // its certificate ends soon, or has ended
 }
 
 // Config configures a Manager. All fields except Sites are required.

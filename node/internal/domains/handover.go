@@ -16,6 +16,8 @@ const (
 	// moveDelay is how long a domain stays with a member before it moves to its pinned site. It
 	// keeps a site that comes and goes from moving the domain all the time.
 	moveDelay = 30 * time.Second
+	// UrgentMoveDelay replaces moveDelay at a member whose certificate is invalid. It spaces out failed handovers.
+	UrgentMoveDelay = 3 * time.Second
 	// maxSuccessors is how many members a delegate asks in turn.
 	maxSuccessors = 3
 )
@@ -76,12 +78,14 @@ func (d *Domain) leave() {
 // connect to. It reports whether it did.
 func (d *Domain) move() bool {
 	m := d.manager
-	if m.cfg.Clock.Now().Before(d.moveAfter) {
-		return false
-	}
-	better := m.pinnedElsewhere(d.name)
-	if self, others := m.cfg.Cluster.Members(); self.Expiring {
+	var better []Member
+	switch age := m.cfg.Clock.Now().Sub(d.servedAt); {
+	case age < UrgentMoveDelay:
+	case m.cfg.Cluster.HasInvalidCertificate():
+		self, others := m.cfg.Cluster.Members()
 		better = slices.DeleteFunc(m.successors(d.name, self, others), func(o Member) bool { return o.Expiring })
+	case age >= moveDelay:
+		better = m.pinnedElsewhere(d.name)
 	}
 	if len(better) == 0 || m.cfg.Cluster.InGrace() { // a grace period rejects the replacement (D5)
 		return false

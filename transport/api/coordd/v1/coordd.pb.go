@@ -5606,26 +5606,28 @@ type Member struct {
 	Site                     string                 `protobuf:"bytes,4,opt,name=site,proto3" json:"site,omitempty"`
 	Voter                    bool                   `protobuf:"varint,5,opt,name=voter,proto3" json:"voter,omitempty"`
 	Leader                   bool                   `protobuf:"varint,6,opt,name=leader,proto3" json:"leader,omitempty"`
-	Reachable                bool                   `protobuf:"varint,7,opt,name=reachable,proto3" json:"reachable,omitempty"`                                                                    // this node had contact within two election timeouts
-	RoundTripUs              uint32                 `protobuf:"varint,8,opt,name=round_trip_us,json=roundTripUs,proto3" json:"round_trip_us,omitempty"`                                           // last measured by this node; 0: never
-	Note                     string                 `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`                                                                               // human-readable reason why it is not a voter
-	Unsynced                 bool                   `protobuf:"varint,10,opt,name=unsynced,proto3" json:"unsynced,omitempty"`                                                                     // the member reports that it has not caught up on job state
-	Excluded                 bool                   `protobuf:"varint,11,opt,name=excluded,proto3" json:"excluded,omitempty"`                                                                     // listed in the root register, but not in the Raft group
-	CatchingUp               bool                   `protobuf:"varint,12,opt,name=catching_up,json=catchingUp,proto3" json:"catching_up,omitempty"`                                               // it will become a voter
-	NoArbiter                bool                   `protobuf:"varint,13,opt,name=no_arbiter,json=noArbiter,proto3" json:"no_arbiter,omitempty"`                                                  // the member reports that it cannot reach the arbiter
-	Duplicates               []string               `protobuf:"bytes,14,rep,name=duplicates,proto3" json:"duplicates,omitempty"`                                                                  // the addresses of its processes, if more than one is running
-	FailedStores             []string               `protobuf:"bytes,15,rep,name=failed_stores,json=failedStores,proto3" json:"failed_stores,omitempty"`                                          // the stores of the arbiter that it reports it cannot use
-	StoreErrors              []string               `protobuf:"bytes,16,rep,name=store_errors,json=storeErrors,proto3" json:"store_errors,omitempty"`                                             // the error of each of failed_stores
-	Release                  string                 `protobuf:"bytes,17,opt,name=release,proto3" json:"release,omitempty"`                                                                        // as last reported, with the commit if known; empty if it has not been in contact
-	MaxFeatureLevel          uint32                 `protobuf:"varint,18,opt,name=max_feature_level,json=maxFeatureLevel,proto3" json:"max_feature_level,omitempty"`                              // the highest that its release supports; 0 if unknown
-	TlsError                 string                 `protobuf:"bytes,19,opt,name=tls_error,json=tlsError,proto3" json:"tls_error,omitempty"`                                                      // why the TLS handshake with an unreachable member fails, such as a revoked certificate
-	CertificateExpiresUnixMs int64                  `protobuf:"varint,20,opt,name=certificate_expires_unix_ms,json=certificateExpiresUnixMs,proto3" json:"certificate_expires_unix_ms,omitempty"` // set only if its certificate or one of its CAs expires soon
-	PolicyUnhealthy          bool                   `protobuf:"varint,21,opt,name=policy_unhealthy,json=policyUnhealthy,proto3" json:"policy_unhealthy,omitempty"`                                // its policy file is invalid, or it cannot reach an issuer
-	Revocations              string                 `protobuf:"bytes,22,opt,name=revocations,proto3" json:"revocations,omitempty"`                                                                // identifies the revoked list of its policy; empty if it reports none
-	ShortOfCpu               bool                   `protobuf:"varint,23,opt,name=short_of_cpu,json=shortOfCpu,proto3" json:"short_of_cpu,omitempty"`                                             // the member reports that other programs have starved it for several seconds
-	ArbiterRoundTripUs       uint32                 `protobuf:"varint,24,opt,name=arbiter_round_trip_us,json=arbiterRoundTripUs,proto3" json:"arbiter_round_trip_us,omitempty"`                   // its fastest read of the arbiter in the last 5 to 10 s; 0 if unknown
-	PolicyRules              string                 `protobuf:"bytes,25,opt,name=policy_rules,json=policyRules,proto3" json:"policy_rules,omitempty"`                                             // identifies the rules and issuers of its policy; empty if it reports none
-	ClockOffsetMs            int64                  `protobuf:"varint,26,opt,name=clock_offset_ms,json=clockOffsetMs,proto3" json:"clock_offset_ms,omitempty"`                                    // how far its clock is ahead of most members'; 0 within 5 s
+	Reachable                bool                   `protobuf:"varint,7,opt,name=reachable,proto3" json:"reachable,omitempty"`                                                                         // this node had contact within two election timeouts
+	RoundTripUs              uint32                 `protobuf:"varint,8,opt,name=round_trip_us,json=roundTripUs,proto3" json:"round_trip_us,omitempty"`                                                // last measured by this node; 0: never
+	Note                     string                 `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`                                                                                    // human-readable reason why it is not a voter
+	Unsynced                 bool                   `protobuf:"varint,10,opt,name=unsynced,proto3" json:"unsynced,omitempty"`                                                                          // the member reports that it has not caught up on job state
+	Excluded                 bool                   `protobuf:"varint,11,opt,name=excluded,proto3" json:"excluded,omitempty"`                                                                          // listed in the root register, but not in the Raft group
+	CatchingUp               bool                   `protobuf:"varint,12,opt,name=catching_up,json=catchingUp,proto3" json:"catching_up,omitempty"`                                                    // it will become a voter
+	NoArbiter                bool                   `protobuf:"varint,13,opt,name=no_arbiter,json=noArbiter,proto3" json:"no_arbiter,omitempty"`                                                       // the member reports that it cannot reach the arbiter
+	Duplicates               []string               `protobuf:"bytes,14,rep,name=duplicates,proto3" json:"duplicates,omitempty"`                                                                       // the addresses of its processes, if more than one is running
+	FailedStores             []string               `protobuf:"bytes,15,rep,name=failed_stores,json=failedStores,proto3" json:"failed_stores,omitempty"`                                               // the stores of the arbiter that it reports it cannot use
+	StoreErrors              []string               `protobuf:"bytes,16,rep,name=store_errors,json=storeErrors,proto3" json:"store_errors,omitempty"`                                                  // the error of each of failed_stores
+	Release                  string                 `protobuf:"bytes,17,opt,name=release,proto3" json:"release,omitempty"`                                                                             // as last reported, with the commit if known; empty if it has not been in contact
+	MaxFeatureLevel          uint32                 `protobuf:"varint,18,opt,name=max_feature_level,json=maxFeatureLevel,proto3" json:"max_feature_level,omitempty"`                                   // the highest that its release supports; 0 if unknown
+	TlsError                 string                 `protobuf:"bytes,19,opt,name=tls_error,json=tlsError,proto3" json:"tls_error,omitempty"`                                                           // why the TLS handshake with an unreachable member fails, such as a revoked certificate
+	CertificateExpiresUnixMs int64                  `protobuf:"varint,20,opt,name=certificate_expires_unix_ms,json=certificateExpiresUnixMs,proto3" json:"certificate_expires_unix_ms,omitempty"`      // set only if its certificate or one of its CAs expires soon
+	PolicyUnhealthy          bool                   `protobuf:"varint,21,opt,name=policy_unhealthy,json=policyUnhealthy,proto3" json:"policy_unhealthy,omitempty"`                                     // its policy file is invalid, or it cannot reach an issuer
+	Revocations              string                 `protobuf:"bytes,22,opt,name=revocations,proto3" json:"revocations,omitempty"`                                                                     // identifies the revoked list of its policy; empty if it reports none
+	ShortOfCpu               bool                   `protobuf:"varint,23,opt,name=short_of_cpu,json=shortOfCpu,proto3" json:"short_of_cpu,omitempty"`                                                  // the member reports that other programs have starved it for several seconds
+	ArbiterRoundTripUs       uint32                 `protobuf:"varint,24,opt,name=arbiter_round_trip_us,json=arbiterRoundTripUs,proto3" json:"arbiter_round_trip_us,omitempty"`                        // its fastest read of the arbiter in the last 5 to 10 s; 0 if unknown
+	PolicyRules              string                 `protobuf:"bytes,25,opt,name=policy_rules,json=policyRules,proto3" json:"policy_rules,omitempty"`                                                  // identifies the rules and issuers of its policy; empty if it reports none
+	ClockOffsetMs            int64                  `protobuf:"varint,26,opt,name=clock_offset_ms,json=clockOffsetMs,proto3" json:"clock_offset_ms,omitempty"`                                         // how far its clock is ahead of most members'; 0 within 5 s
+	CertificateRefused       bool                   `protobuf:"varint,27,opt,name=certificate_refused,json=certificateRefused,proto3" json:"certificate_refused,omitempty"`                            // it uses an earlier certificate, because the one in its files is unusable
+	Settings                 map[string]string      `protobuf:"bytes,28,rep,name=settings,proto3" json:"settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // the flags that should match on all members; empty if it reports none
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -5840,6 +5842,20 @@ func (x *Member) GetClockOffsetMs() int64 {
 		return x.ClockOffsetMs
 	}
 	return 0
+}
+
+func (x *Member) GetCertificateRefused() bool {
+	if x != nil {
+		return x.CertificateRefused
+	}
+	return false
+}
+
+func (x *Member) GetSettings() map[string]string {
+	if x != nil {
+		return x.Settings
+	}
+	return nil
 }
 
 type LeaseStatus struct {
@@ -6393,7 +6409,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1c\n" +
 	"\n" +
-	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\xda\x06\n" +
+	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\x85\b\n" +
 	"\x06Member\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -6426,7 +6442,12 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"shortOfCpu\x121\n" +
 	"\x15arbiter_round_trip_us\x18\x18 \x01(\rR\x12arbiterRoundTripUs\x12!\n" +
 	"\fpolicy_rules\x18\x19 \x01(\tR\vpolicyRules\x12&\n" +
-	"\x0fclock_offset_ms\x18\x1a \x01(\x03R\rclockOffsetMs\"\xdd\x02\n" +
+	"\x0fclock_offset_ms\x18\x1a \x01(\x03R\rclockOffsetMs\x12/\n" +
+	"\x13certificate_refused\x18\x1b \x01(\bR\x12certificateRefused\x12;\n" +
+	"\bsettings\x18\x1c \x03(\v2\x1f.coordd.v1.Member.SettingsEntryR\bsettings\x1a;\n" +
+	"\rSettingsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xdd\x02\n" +
 	"\vLeaseStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04held\x18\x02 \x01(\bR\x04held\x12\x14\n" +
@@ -6522,7 +6543,7 @@ func file_coordd_v1_coordd_proto_rawDescGZIP() []byte {
 
 var (
 	file_coordd_v1_coordd_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-	file_coordd_v1_coordd_proto_msgTypes  = make([]protoimpl.MessageInfo, 73)
+	file_coordd_v1_coordd_proto_msgTypes  = make([]protoimpl.MessageInfo, 74)
 	file_coordd_v1_coordd_proto_goTypes   = []any{
 		TokenState(0),            // 0: coordd.v1.TokenState
 		ChangeKind(0),            // 1: coordd.v1.ChangeKind
@@ -6601,6 +6622,7 @@ var (
 		(*AuthorityChange)(nil),  // 74: coordd.v1.AuthorityChange
 		(*Member)(nil),           // 75: coordd.v1.Member
 		(*LeaseStatus)(nil),      // 76: coordd.v1.LeaseStatus
+		nil,                      // 77: coordd.v1.Member.SettingsEntry
 	}
 )
 
@@ -6678,39 +6700,40 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	73, // 70: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
 	74, // 71: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
 	72, // 72: coordd.v1.ArbiterHealth.stores:type_name -> coordd.v1.ArbiterHealth
-	34, // 73: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
-	53, // 74: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
-	28, // 75: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
-	62, // 76: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
-	4,  // 77: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
-	6,  // 78: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
-	8,  // 79: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
-	12, // 80: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
-	10, // 81: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
-	14, // 82: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
-	16, // 83: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
-	18, // 84: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
-	20, // 85: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
-	23, // 86: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
-	25, // 87: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
-	29, // 88: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
-	63, // 89: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
-	5,  // 90: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
-	7,  // 91: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
-	9,  // 92: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
-	13, // 93: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
-	11, // 94: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
-	15, // 95: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
-	17, // 96: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
-	19, // 97: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
-	21, // 98: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
-	24, // 99: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
-	26, // 100: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
-	88, // [88:101] is the sub-list for method output_type
-	75, // [75:88] is the sub-list for method input_type
-	75, // [75:75] is the sub-list for extension type_name
-	75, // [75:75] is the sub-list for extension extendee
-	0,  // [0:75] is the sub-list for field type_name
+	77, // 73: coordd.v1.Member.settings:type_name -> coordd.v1.Member.SettingsEntry
+	34, // 74: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
+	53, // 75: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
+	28, // 76: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
+	62, // 77: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
+	4,  // 78: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
+	6,  // 79: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
+	8,  // 80: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
+	12, // 81: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
+	10, // 82: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
+	14, // 83: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
+	16, // 84: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
+	18, // 85: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
+	20, // 86: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
+	23, // 87: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
+	25, // 88: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
+	29, // 89: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
+	63, // 90: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
+	5,  // 91: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
+	7,  // 92: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
+	9,  // 93: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
+	13, // 94: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
+	11, // 95: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
+	15, // 96: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
+	17, // 97: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
+	19, // 98: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
+	21, // 99: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
+	24, // 100: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
+	26, // 101: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
+	89, // [89:102] is the sub-list for method output_type
+	76, // [76:89] is the sub-list for method input_type
+	76, // [76:76] is the sub-list for extension type_name
+	76, // [76:76] is the sub-list for extension extendee
+	0,  // [0:76] is the sub-list for field type_name
 }
 
 func init() { file_coordd_v1_coordd_proto_init() }
@@ -6754,7 +6777,7 @@ func file_coordd_v1_coordd_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_v1_coordd_proto_rawDesc), len(file_coordd_v1_coordd_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   73,
+			NumMessages:   74,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
