@@ -67,11 +67,8 @@ func (c *clusterClock) sample() clockSample {
 	s.bases = append(s.bases, s.own)
 	latest := map[string]directory.Peer{} // a member that restarts without data briefly has two entries
 	for _, p := range c.dir.Reachable() {
-		if s.agreed = cmp.Or(
-			s.agreed,
-			p.AgreedClockBase,
-		); p.ClockBase != 0 &&
-			p.LastContact > latest[p.Name].LastContact {
+		s.agreed = cmp.Or(s.agreed, p.AgreedClockBase)
+		if p.ClockBase != 0 && p.LastContact > latest[p.Name].LastContact {
 			latest[p.Name] = p
 		}
 	}

@@ -270,7 +270,10 @@ func TestWrongClockIsAWarning(t *testing.T) {
 	c := cluster(twoClouds, threeStores)
 	c.Members[1].ClockOffsetMs = -90_000
 	if v := Assess(c); v.Health != Healthy || len(v.Problems) != 1 ||
-		!strings.Contains(v.Problems[0].Cause, "clock of "+c.Members[1].Name+" differs from the cluster's time by -1m30s") {
+		!strings.Contains(
+			v.Problems[0].Cause,
+			"clock of "+c.Members[1].Name+" differs from the cluster's time by -1m30s",
+		) {
 		t.Errorf("got %v, want a warning that names the member", v)
 	}
 }
