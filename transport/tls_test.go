@@ -12,13 +12,13 @@ import (
 	"os"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 
 	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -303,7 +303,7 @@ func TestCertificatesAreReloaded(t *testing.T) {
 }
 
 func TestMemberKeepsItsCertificateIfPeersWouldRejectTheNewOne(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		ca, other := newTestCA(t), newTestCA(t)
 		certFile, keyFile := ca.issue("n1")
 		loaded, err := transport.LoadTLS(certFile, keyFile, ca.caFile)
