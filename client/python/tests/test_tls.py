@@ -109,17 +109,11 @@ class Member:
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
+def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
     member = Member(tmp_path_factory.mktemp("member"))
     args = f"serve --bootstrap --name n1 --listen {member.addr} --election-timeout 300ms".split()
     with server(*args, "--data-dir", member.directory / "data", *flags(member.install(N1))):
         yield member
-
-
-@pytest.fixture
-def member(running: Member) -> Member:
-    running.install(N1)
-    return running
 
 
 @pytest.fixture
@@ -225,11 +219,34 @@ def test_files(member: Member, valid: dict[str, Any], tmp_path: Path, case: str)
     assert member.verdicts(valid | write(tmp_path, files)) == [verdict] * 2
 
 
-@pytest.mark.parametrize("usages", [[], [Usage.CLIENT_AUTH], [Usage.ANY_EXTENDED_KEY_USAGE]])
-def test_server_must_be_a_member(member: Member, valid: dict[str, Any], usages: list[Any]) -> None:
-    assert member.verdicts(valid) == ["works"] * 2
-    member.install(Cert("n1", ISSUER, usages))
-    assert member.verdicts(valid) == ["fails"] * 2
+@pytest.mark.parametrize("usages", [MEMBER, [], [Usage.CLIENT_AUTH], [Usage.ANY_EXTENDED_KEY_USAGE]])
+def test_server_must_be_a_member(valid: dict[str, Any], tmp_path: Path, usages: Sequence[Any]) -> None:
+    """A real member would not load these certificates, so another server presents them."""
+    (tmp_path / "server").mkdir()
+    impostor = Member(tmp_path / "server")
+    files = impostor.install(Cert("n1", ISSUER, usages))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files["cert"], files["key"])
+    context.set_alpn_protocols(["h2", "http/1.1"])
+    requested = set()
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            with contextlib.suppress(OSError), context.wrap_socket(self.request, server_side=True) as conn:
+                if conn.recv(1):
+                    requested.add(conn.getsockname()[1])
+
+    ports = {impostor.port, impostor.port + 1}  # of the command and of Python
+    with contextlib.ExitStack() as stack:
+        for port in ports:
+            listener = stack.enter_context(socketserver.ThreadingTCPServer(("127.0.0.1", port), Handler))
+            threading.Thread(target=listener.serve_forever, args=(0.05,), daemon=True).start()
+            stack.callback(listener.shutdown)
+        command = [str(BINARY), "lease", "list", "--addr", impostor.addr, "--timeout=2s", *flags(valid)]
+        subprocess.run(command, timeout=PATIENCE)
+        with pytest.raises(coordd.Error), coordd.Client(impostor.addr, timeout=2, **valid).lease("job"):
+            pass
+    assert requested == (ports if usages == MEMBER else set())
 
 
 @pytest.mark.parametrize(
