@@ -193,7 +193,16 @@ func (t *memBackend) Watch(
 
 func (t *memBackend) status(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
 	return &coorddv1.StatusResponse{
-		Cluster: &coorddv1.ClusterStatus{Node: "n1", Serving: true, Members: []*coorddv1.Member{{Name: "n1"}}},
+		Cluster: &coorddv1.ClusterStatus{Node: "n1", Serving: true, Members: []*coorddv1.Member{{
+			Name: "n1",
+			Settings: map[string]string{
+				"checkpoint-value-bytes": "",
+				"domain-site":            "",
+				"max-delegated-ttl":      "",
+				"max-ttl":                "",
+				"run-retention":          "",
+			},
+		}}},
 	}, nil
 }
 
