@@ -152,7 +152,7 @@ func (c *domainCluster) HandOver(ctx context.Context, address string, h domains.
 	if err != nil {
 		return err
 	}
-	if !c.HasInvalidCertificate() { // otherwise only the open connection works
+	if c.cfg.TLS.Status().Err == nil { // otherwise only the open connection works; the last poll may not know yet
 		conn, err := c.dir.NewConn(address)
 		if err != nil {
 			return err

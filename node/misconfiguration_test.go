@@ -151,6 +151,18 @@ func TestLeaderWithAnExpiredCertificateStepsDown(t *testing.T) {
 	})
 }
 
+func TestDelegateHandsOverRightAfterItsCertificateExpires(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 3, allowCerts)
+	leader, delegate := serving(t, s.nodes), s.follower()
+	l := must(s.dial(s.cert("job"), delegate).Acquire(timeout(t), "@d/a"))
+	s.expire(delegate)
+	stop(t, delegate)
+	if state, err := s.dial(s.cert("job"), leader).Get(timeout(t), "@d/a"); err != nil || state.Token != l.Token() {
+		t.Errorf("got %+v and %v, want the lease at another member", state, err)
+	}
+}
+
 func TestSiteTakesOverFromOneWithExpiredCertificates(t *testing.T) {
 	tier.Require(t, tier.Integration)
 	t.Parallel()

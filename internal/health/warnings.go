@@ -55,7 +55,7 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 	for _, m := range v.members {
 		if offset := time.Duration(m.ClockOffsetMs) * time.Millisecond; m.Reachable && offset != 0 {
 			add(fmt.Sprintf("the clock of %s differs from the cluster's time by %v", m.Name, offset.Round(time.Second)),
-				"synchronize the members' clocks, because scheduled jobs follow most of them")
+				"synchronize the clocks; if this one is right, also start or remove the members that are down")
 		}
 	}
 

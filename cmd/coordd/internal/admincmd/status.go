@@ -51,11 +51,11 @@ NAME, it acts as coordd lease get.`,
 					return err
 				}
 				view.cluster, view.verdict = resp.GetCluster(), health.Assess(resp.GetCluster())
-				if len(op.Addrs) > 1 {
-					view.verdict.Problems = append(view.verdict.Problems, checkAddresses(ctx, c, view.cluster)...)
-				}
 				if view.granting() && view.cluster.Authority != nil && !op.JSON() {
 					view.jobs = describeJobs(ctx, c)
+				}
+				if len(op.Addrs) > 1 {
+					view.verdict.Problems = append(view.verdict.Problems, checkAddresses(ctx, c, view.cluster)...)
 				}
 				return nil
 			})
