@@ -419,13 +419,8 @@ func (a *authorityDriver) checkOtherClusters() error {
 			return cluster == root.Cluster
 		}
 		if slices.ContainsFunc(root.Members, a.isSelf) && slices.ContainsFunc(root.Members, isRunning) {
-			return errs.Errorf(
-				errOtherCluster,
-				"%s is a member of the running cluster %q, not of %q; correct --arbiter-name, or run coordd remove there",
-				a.cfg.Name,
-				name,
-				a.cfg.ArbiterName,
-			)
+			return errs.Errorf(errOtherCluster, "%s is a member of the running cluster %q, not of %q; "+
+				"correct --arbiter-name, or run coordd remove there", a.cfg.Name, name, a.cfg.ArbiterName)
 		}
 	}
 	return err

@@ -64,7 +64,8 @@ func (e *env) security() *peerv1.Security {
 		PolicyRules:     e.cfg.Policy.Rules(),
 	}
 	cert := e.certificate.Load()
-	if s.CertificateRefused = cert != nil && cert.ReloadErr != nil; cert != nil && cert.Expiring {
+	s.CertificateRefused = cert != nil && cert.ReloadErr != nil
+	if cert != nil && cert.Expiring {
 		s.CertificateExpiresUnixMs = cert.NotAfter.UnixMilli()
 	}
 	return s

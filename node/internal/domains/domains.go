@@ -184,10 +184,8 @@ func (m *Manager) pinnedElsewhere(domain string) []Member {
 	if self.Site == site {
 		return nil
 	}
-	return slices.DeleteFunc(
-		m.successors(domain, self, others),
-		func(o Member) bool { return o.Site != site || o.Expiring },
-	)
+	others = slices.DeleteFunc(others, func(o Member) bool { return o.Site != site || o.Expiring })
+	return m.successors(domain, self, others)
 }
 
 // awaitsPinnedSite reports whether to leave a free domain to its site. If the site does not take it
