@@ -9,12 +9,11 @@
 package coorddv1
 
 import (
+	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
+	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
-
-	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
-	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 )
 
 const (
@@ -6541,91 +6540,88 @@ func file_coordd_v1_coordd_proto_rawDescGZIP() []byte {
 	return file_coordd_v1_coordd_proto_rawDescData
 }
 
-var (
-	file_coordd_v1_coordd_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-	file_coordd_v1_coordd_proto_msgTypes  = make([]protoimpl.MessageInfo, 74)
-	file_coordd_v1_coordd_proto_goTypes   = []any{
-		TokenState(0),            // 0: coordd.v1.TokenState
-		ChangeKind(0),            // 1: coordd.v1.ChangeKind
-		Code(0),                  // 2: coordd.v1.Code
-		EndReason(0),             // 3: coordd.v1.EndReason
-		(*AcquireRequest)(nil),   // 4: coordd.v1.AcquireRequest
-		(*AcquireResponse)(nil),  // 5: coordd.v1.AcquireResponse
-		(*WithdrawRequest)(nil),  // 6: coordd.v1.WithdrawRequest
-		(*WithdrawResponse)(nil), // 7: coordd.v1.WithdrawResponse
-		(*RenewRequest)(nil),     // 8: coordd.v1.RenewRequest
-		(*RenewResponse)(nil),    // 9: coordd.v1.RenewResponse
-		(*ReclaimRequest)(nil),   // 10: coordd.v1.ReclaimRequest
-		(*ReclaimResponse)(nil),  // 11: coordd.v1.ReclaimResponse
-		(*ReleaseRequest)(nil),   // 12: coordd.v1.ReleaseRequest
-		(*ReleaseResponse)(nil),  // 13: coordd.v1.ReleaseResponse
-		(*TransferRequest)(nil),  // 14: coordd.v1.TransferRequest
-		(*TransferResponse)(nil), // 15: coordd.v1.TransferResponse
-		(*GetRequest)(nil),       // 16: coordd.v1.GetRequest
-		(*GetResponse)(nil),      // 17: coordd.v1.GetResponse
-		(*ListRequest)(nil),      // 18: coordd.v1.ListRequest
-		(*ListResponse)(nil),     // 19: coordd.v1.ListResponse
-		(*QueueRequest)(nil),     // 20: coordd.v1.QueueRequest
-		(*QueueResponse)(nil),    // 21: coordd.v1.QueueResponse
-		(*Waiter)(nil),           // 22: coordd.v1.Waiter
-		(*CheckRequest)(nil),     // 23: coordd.v1.CheckRequest
-		(*CheckResponse)(nil),    // 24: coordd.v1.CheckResponse
-		(*WatchRequest)(nil),     // 25: coordd.v1.WatchRequest
-		(*WatchResponse)(nil),    // 26: coordd.v1.WatchResponse
-		(*Change)(nil),           // 27: coordd.v1.Change
-		(*SessionRequest)(nil),   // 28: coordd.v1.SessionRequest
-		(*SessionResponse)(nil),  // 29: coordd.v1.SessionResponse
-		(*Open)(nil),             // 30: coordd.v1.Open
-		(*Opened)(nil),           // 31: coordd.v1.Opened
-		(*Call)(nil),             // 32: coordd.v1.Call
-		(*Reply)(nil),            // 33: coordd.v1.Reply
-		(*Owner)(nil),            // 34: coordd.v1.Owner
-		(*Acquire)(nil),          // 35: coordd.v1.Acquire
-		(*Withdraw)(nil),         // 36: coordd.v1.Withdraw
-		(*LeaseRef)(nil),         // 37: coordd.v1.LeaseRef
-		(*Renew)(nil),            // 38: coordd.v1.Renew
-		(*Reclaim)(nil),          // 39: coordd.v1.Reclaim
-		(*ReclaimLease)(nil),     // 40: coordd.v1.ReclaimLease
-		(*Release)(nil),          // 41: coordd.v1.Release
-		(*Transfer)(nil),         // 42: coordd.v1.Transfer
-		(*Granted)(nil),          // 43: coordd.v1.Granted
-		(*Event)(nil),            // 44: coordd.v1.Event
-		(*Queued)(nil),           // 45: coordd.v1.Queued
-		(*Ended)(nil),            // 46: coordd.v1.Ended
-		(*Status)(nil),           // 47: coordd.v1.Status
-		(*Stale)(nil),            // 48: coordd.v1.Stale
-		(*Unconfirmed)(nil),      // 49: coordd.v1.Unconfirmed
-		(*Incomplete)(nil),       // 50: coordd.v1.Incomplete
-		(*Behind)(nil),           // 51: coordd.v1.Behind
-		(*HeldBy)(nil),           // 52: coordd.v1.HeldBy
-		(*NotHeld)(nil),          // 53: coordd.v1.NotHeld
-		(*NotLeader)(nil),        // 54: coordd.v1.NotLeader
-		(*WrongCluster)(nil),     // 55: coordd.v1.WrongCluster
-		(*Invalid)(nil),          // 56: coordd.v1.Invalid
-		(*Exhausted)(nil),        // 57: coordd.v1.Exhausted
-		(*Ceiling)(nil),          // 58: coordd.v1.Ceiling
-		(*Grace)(nil),            // 59: coordd.v1.Grace
-		(*Missed)(nil),           // 60: coordd.v1.Missed
-		(*Position)(nil),         // 61: coordd.v1.Position
-		(*StatusRequest)(nil),    // 62: coordd.v1.StatusRequest
-		(*StatusResponse)(nil),   // 63: coordd.v1.StatusResponse
-		(*Verdict)(nil),          // 64: coordd.v1.Verdict
-		(*Survival)(nil),         // 65: coordd.v1.Survival
-		(*Problem)(nil),          // 66: coordd.v1.Problem
-		(*ClusterStatus)(nil),    // 67: coordd.v1.ClusterStatus
-		(*QuotaUse)(nil),         // 68: coordd.v1.QuotaUse
-		(*Domain)(nil),           // 69: coordd.v1.Domain
-		(*JobState)(nil),         // 70: coordd.v1.JobState
-		(*Authority)(nil),        // 71: coordd.v1.Authority
-		(*ArbiterHealth)(nil),    // 72: coordd.v1.ArbiterHealth
-		(*Shards)(nil),           // 73: coordd.v1.Shards
-		(*AuthorityChange)(nil),  // 74: coordd.v1.AuthorityChange
-		(*Member)(nil),           // 75: coordd.v1.Member
-		(*LeaseStatus)(nil),      // 76: coordd.v1.LeaseStatus
-		nil,                      // 77: coordd.v1.Member.SettingsEntry
-	}
-)
-
+var file_coordd_v1_coordd_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 74)
+var file_coordd_v1_coordd_proto_goTypes = []any{
+	(TokenState)(0),          // 0: coordd.v1.TokenState
+	(ChangeKind)(0),          // 1: coordd.v1.ChangeKind
+	(Code)(0),                // 2: coordd.v1.Code
+	(EndReason)(0),           // 3: coordd.v1.EndReason
+	(*AcquireRequest)(nil),   // 4: coordd.v1.AcquireRequest
+	(*AcquireResponse)(nil),  // 5: coordd.v1.AcquireResponse
+	(*WithdrawRequest)(nil),  // 6: coordd.v1.WithdrawRequest
+	(*WithdrawResponse)(nil), // 7: coordd.v1.WithdrawResponse
+	(*RenewRequest)(nil),     // 8: coordd.v1.RenewRequest
+	(*RenewResponse)(nil),    // 9: coordd.v1.RenewResponse
+	(*ReclaimRequest)(nil),   // 10: coordd.v1.ReclaimRequest
+	(*ReclaimResponse)(nil),  // 11: coordd.v1.ReclaimResponse
+	(*ReleaseRequest)(nil),   // 12: coordd.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),  // 13: coordd.v1.ReleaseResponse
+	(*TransferRequest)(nil),  // 14: coordd.v1.TransferRequest
+	(*TransferResponse)(nil), // 15: coordd.v1.TransferResponse
+	(*GetRequest)(nil),       // 16: coordd.v1.GetRequest
+	(*GetResponse)(nil),      // 17: coordd.v1.GetResponse
+	(*ListRequest)(nil),      // 18: coordd.v1.ListRequest
+	(*ListResponse)(nil),     // 19: coordd.v1.ListResponse
+	(*QueueRequest)(nil),     // 20: coordd.v1.QueueRequest
+	(*QueueResponse)(nil),    // 21: coordd.v1.QueueResponse
+	(*Waiter)(nil),           // 22: coordd.v1.Waiter
+	(*CheckRequest)(nil),     // 23: coordd.v1.CheckRequest
+	(*CheckResponse)(nil),    // 24: coordd.v1.CheckResponse
+	(*WatchRequest)(nil),     // 25: coordd.v1.WatchRequest
+	(*WatchResponse)(nil),    // 26: coordd.v1.WatchResponse
+	(*Change)(nil),           // 27: coordd.v1.Change
+	(*SessionRequest)(nil),   // 28: coordd.v1.SessionRequest
+	(*SessionResponse)(nil),  // 29: coordd.v1.SessionResponse
+	(*Open)(nil),             // 30: coordd.v1.Open
+	(*Opened)(nil),           // 31: coordd.v1.Opened
+	(*Call)(nil),             // 32: coordd.v1.Call
+	(*Reply)(nil),            // 33: coordd.v1.Reply
+	(*Owner)(nil),            // 34: coordd.v1.Owner
+	(*Acquire)(nil),          // 35: coordd.v1.Acquire
+	(*Withdraw)(nil),         // 36: coordd.v1.Withdraw
+	(*LeaseRef)(nil),         // 37: coordd.v1.LeaseRef
+	(*Renew)(nil),            // 38: coordd.v1.Renew
+	(*Reclaim)(nil),          // 39: coordd.v1.Reclaim
+	(*ReclaimLease)(nil),     // 40: coordd.v1.ReclaimLease
+	(*Release)(nil),          // 41: coordd.v1.Release
+	(*Transfer)(nil),         // 42: coordd.v1.Transfer
+	(*Granted)(nil),          // 43: coordd.v1.Granted
+	(*Event)(nil),            // 44: coordd.v1.Event
+	(*Queued)(nil),           // 45: coordd.v1.Queued
+	(*Ended)(nil),            // 46: coordd.v1.Ended
+	(*Status)(nil),           // 47: coordd.v1.Status
+	(*Stale)(nil),            // 48: coordd.v1.Stale
+	(*Unconfirmed)(nil),      // 49: coordd.v1.Unconfirmed
+	(*Incomplete)(nil),       // 50: coordd.v1.Incomplete
+	(*Behind)(nil),           // 51: coordd.v1.Behind
+	(*HeldBy)(nil),           // 52: coordd.v1.HeldBy
+	(*NotHeld)(nil),          // 53: coordd.v1.NotHeld
+	(*NotLeader)(nil),        // 54: coordd.v1.NotLeader
+	(*WrongCluster)(nil),     // 55: coordd.v1.WrongCluster
+	(*Invalid)(nil),          // 56: coordd.v1.Invalid
+	(*Exhausted)(nil),        // 57: coordd.v1.Exhausted
+	(*Ceiling)(nil),          // 58: coordd.v1.Ceiling
+	(*Grace)(nil),            // 59: coordd.v1.Grace
+	(*Missed)(nil),           // 60: coordd.v1.Missed
+	(*Position)(nil),         // 61: coordd.v1.Position
+	(*StatusRequest)(nil),    // 62: coordd.v1.StatusRequest
+	(*StatusResponse)(nil),   // 63: coordd.v1.StatusResponse
+	(*Verdict)(nil),          // 64: coordd.v1.Verdict
+	(*Survival)(nil),         // 65: coordd.v1.Survival
+	(*Problem)(nil),          // 66: coordd.v1.Problem
+	(*ClusterStatus)(nil),    // 67: coordd.v1.ClusterStatus
+	(*QuotaUse)(nil),         // 68: coordd.v1.QuotaUse
+	(*Domain)(nil),           // 69: coordd.v1.Domain
+	(*JobState)(nil),         // 70: coordd.v1.JobState
+	(*Authority)(nil),        // 71: coordd.v1.Authority
+	(*ArbiterHealth)(nil),    // 72: coordd.v1.ArbiterHealth
+	(*Shards)(nil),           // 73: coordd.v1.Shards
+	(*AuthorityChange)(nil),  // 74: coordd.v1.AuthorityChange
+	(*Member)(nil),           // 75: coordd.v1.Member
+	(*LeaseStatus)(nil),      // 76: coordd.v1.LeaseStatus
+	nil,                      // 77: coordd.v1.Member.SettingsEntry
+}
 var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	34, // 0: coordd.v1.AcquireRequest.owner:type_name -> coordd.v1.Owner
 	34, // 1: coordd.v1.ReclaimRequest.owner:type_name -> coordd.v1.Owner
