@@ -149,7 +149,8 @@ class Holder:
 
         started, began = time.time(), now()
         found = ask(started)
-        behind = int(found.get("now_unix_ms", 0)) / 1000 - (started + now() - began)  # the clock may have been set since
+        # The wall clock may have been set since the start, so the elapsed time comes from the monotonic one.
+        behind = int(found.get("now_unix_ms", 0)) / 1000 - (started + now() - began)
         if behind > MIN_RETENTION and ask(started + behind)["key"] != found["key"]:
             raise Error(
                 f"the scheduler's clock is {behind:.0f} s behind the cluster's, "

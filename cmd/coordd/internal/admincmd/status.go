@@ -54,7 +54,7 @@ NAME, it acts as coordd lease get.`,
 				if view.granting() && view.cluster.Authority != nil && !op.JSON() {
 					view.jobs = describeJobs(ctx, c)
 				}
-				if len(op.Addrs) > 1 {
+				if len(op.Addrs) > 1 && view.cluster.GetCluster() != "" {
 					view.verdict.Problems = append(view.verdict.Problems, checkAddresses(ctx, c, view.cluster)...)
 				}
 				return nil
@@ -81,7 +81,7 @@ func checkAddresses(ctx context.Context, c *transport.Conn, own *coorddv1.Cluste
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	foreign := c.Foreign(ctx, own.Cluster)
-	if len(foreign) == 0 || own.Cluster == "" {
+	if len(foreign) == 0 {
 		return nil
 	}
 	return []*coorddv1.Problem{{
