@@ -144,6 +144,10 @@ func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result r
 	return withSlowRetry(ctx, c, fmt.Sprintf("record the result of key %q", run.Key),
 		func(ctx context.Context) (runs.Run, error) {
 			finished, err := b.Finish(ctx, l.holderOf(run.Key), run.Attempt, result)
+			if invalid, ok := errors.AsType[*leases.InvalidError](err); ok && invalid.Field == "exit_code" &&
+				result == (runs.Result{ExitCode: runs.ExitUnsaved}) { // an older member must still complete the key
+				finished, err = b.Finish(ctx, l.holderOf(run.Key), run.Attempt, runs.Result{})
+			}
 			// The start was accepted, so unless an argument is wrong, a member is misconfigured.
 			if _, argument := errors.AsType[*leases.InvalidError](err); errors.Is(err, leases.ErrInvalid) && !argument {
 				err = errs.Errorf(leases.ErrUnavailable, "%v", err)

@@ -24,6 +24,7 @@ type Option func(*options)
 type options struct {
 	tls      *transport.TLS
 	network  transport.Network
+	cluster  leases.ID
 	clock    clock.Clock
 	logger   *slog.Logger
 	flushLog func(context.Context) // waits for the queue of logger
@@ -33,6 +34,10 @@ type options struct {
 // WithTLS makes Dial use TLS, with credentials from transport.LoadTLS or transport.LoadTokenTLS. The
 // default, nil, means plaintext. New ignores it.
 func WithTLS(t *transport.TLS) Option { return func(o *options) { o.tls = t } }
+
+// WithClusterID makes Dial use only the cluster with this ID, which coordd status --verbose shows. By default,
+// a client uses the first cluster that responds. New ignores it.
+func WithClusterID(id leases.ID) Option { return func(o *options) { o.cluster = id } }
 
 // WithNetwork makes Dial connect through n instead of TCP. New ignores it.
 func WithNetwork(n transport.Network) Option { return func(o *options) { o.network = n } }

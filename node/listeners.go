@@ -21,6 +21,7 @@ import (
 
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/state/runstore"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/statesync"
 	"github.com/coordd/coordd/transport"
@@ -290,6 +291,7 @@ func (ls *listeners) listenHTTP(ctx context.Context) (err error) {
 	config := gateway.Config{
 		Cluster: ls.service, Checkpoints: ls.service.Checkpoints(ls.syncer.Checkpoints()),
 		Topics: ls.service.Topics(ls.syncer.Topics()), Runs: ls.service.Runs(ls.runs), Member: ls.cfg.Name,
+		ClusterID: func() leases.ID { return ls.local.identity().Cluster },
 	}
 	if ls.cfg.TLS != nil {
 		config.TLS, config.Authorizer = cmp.Or(ls.cfg.TLS.Server, new(tls.Config)), ls.authorizer // never plaintext

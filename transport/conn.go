@@ -27,6 +27,8 @@ type DialConfig struct {
 	TLS     *TLS     // nil: plaintext
 	Network Network  // nil: TCP
 	Log     *slog.Logger
+	// Cluster is the ID of the only cluster to use. If it is zero, that is the first one that responds.
+	Cluster leases.ID
 	// FailOnTLSError reports a TLS failure at every address as leases.ErrInvalid, which clients do
 	// not retry. It applies only until the cluster has been reached once.
 	FailOnTLSError bool
@@ -40,7 +42,7 @@ type DialConfig struct {
 
 // Conn is a connection to a cluster. It implements leases.Backend and is safe for concurrent use.
 // It discovers the other members, and tries them after the configured addresses.
-// It pins the ID of the first cluster that it reaches and rejects responses from any other.
+// It pins the ID of one cluster (see DialConfig.Cluster) and rejects responses from any other.
 type Conn struct {
 	cfg      DialConfig
 	flushLog func(context.Context)
@@ -48,6 +50,7 @@ type Conn struct {
 	cancel   context.CancelCauseFunc
 	running  sync.WaitGroup         // searches and session goroutines; Close waits for them
 	ticket   atomic.Pointer[string] // the latest reconnect ticket, mux.NoTicket or nil
+	reached  atomic.Bool            // the pinned cluster has responded
 
 	mu           sync.Mutex             // guards the fields below
 	pinned       leases.ID              // zero: no cluster yet
@@ -93,7 +96,8 @@ func Dial(cfg DialConfig) (*Conn, error) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	c := &Conn{
 		cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, active: map[*link]bool{},
-		addrs: cfg.Addrs, delegates: map[string]string{}, unreachable: map[string]unreachable{},
+		pinned: cfg.Cluster,
+		addrs:  cfg.Addrs, delegates: map[string]string{}, unreachable: map[string]unreachable{},
 		reconnect: reconnectState{backends: map[string]string{}, pending: map[pendingKey]*pendingOpen{}},
 	}
 	if cfg.NewClient {
@@ -216,29 +220,6 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 	return nil, err
 }
 
-// Foreign returns the configured addresses that lead to a cluster other than the one with this ID. It ignores
-// those that do not respond before ctx ends.
-func (c *Conn) Foreign(ctx context.Context, cluster string) []string {
-	c.mu.Lock()
-	addrs := slices.Clone(c.addrs)
-	c.mu.Unlock()
-	var calls sync.WaitGroup
-	for i, addr := range addrs {
-		calls.Go(func() {
-			addrs[i] = ""
-			if l, err := c.acquireLink(addr); err == nil {
-				defer c.releaseLink(l, false)
-				r, _ := c.nodeStatus(ctx, l, "")
-				if other := r.GetCluster().GetCluster(); other != "" && other != cluster {
-					addrs[i] = addr
-				}
-			}
-		})
-	}
-	calls.Wait()
-	return slices.DeleteFunc(addrs, func(addr string) bool { return addr == "" })
-}
-
 func (c *Conn) nodeStatus(ctx context.Context, l *link, name string) (*coorddv1.StatusResponse, error) {
 	r, err := coorddv1.NewCoorddClient(l.cc).Status(ctx, &coorddv1.StatusRequest{Name: name})
 	if err != nil {
@@ -255,14 +236,12 @@ func (c *Conn) nodeStatus(ctx context.Context, l *link, name string) (*coorddv1.
 func (c *Conn) checkCluster(cluster leases.ID, pin bool) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.pinned.IsZero() {
-		if pin {
-			c.pinned = cluster
-		}
-		return nil
-	}
-	if c.pinned != cluster {
+	if !c.pinned.IsZero() && c.pinned != cluster {
 		return &leases.WrongClusterError{Want: c.pinned, Got: cluster}
+	}
+	if pin {
+		c.pinned = cluster
+		c.reached.Store(true)
 	}
 	return nil
 }

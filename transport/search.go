@@ -216,6 +216,8 @@ func (s *search) nextStep(err error, responded bool) string {
 		return "if it has crashed, wait for the domain to expire (see coordd lease get " + s.domain + ")"
 	case errors.Is(err, leases.ErrNoQuorum), errors.Is(err, leases.ErrNotLeader):
 		return seeStatus
+	case errors.Is(err, leases.ErrWrongCluster):
+		return "check the addresses and the cluster ID, or restart the client if the cluster was replaced"
 	case !errors.Is(err, leases.ErrUnavailable):
 		return ""
 	case errors.Is(err, mux.ErrTLSRequired), errors.Is(err, mux.ErrPlaintext):
@@ -235,10 +237,8 @@ func isAccessError(err error) bool {
 
 // searchError returns the error of a failed search; see DialConfig.FailOnTLSError.
 func (c *Conn) searchError(s *search) error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
 	onlyTLS := !slices.ContainsFunc(s.failures, func(f failure) bool { return !errors.Is(f.err, mux.ErrTLS) })
-	if c.cfg.FailOnTLSError && c.pinned.IsZero() && len(s.queue) == 0 && onlyTLS {
+	if c.cfg.FailOnTLSError && !c.reached.Load() && len(s.queue) == 0 && onlyTLS {
 		return errs.Errorf(leases.ErrInvalid, "%v", s.err())
 	}
 	return s.err()
@@ -371,7 +371,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 		f := failure{addr: addr, err: err, responded: connected && !contextDone(try)}
 		f.timedOut = skip > 0 || contextDone(try) && errors.Is(err, leases.ErrUnavailable) && l.lastErr.Load() == nil
 		done()
-		if errors.Is(err, leases.ErrUnauthenticated) && c.pinnedCluster() != nil {
+		if errors.Is(err, leases.ErrUnauthenticated) && c.reached.Load() {
 			// a token has worked, and the next may just be late
 			return "", errs.Errorf(leases.ErrUnavailable, "%v", err)
 		}

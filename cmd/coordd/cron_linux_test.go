@@ -319,24 +319,46 @@ func TestCronCountsAttemptsOfAllSchedulers(t *testing.T) {
 	launch(t, "cron", "unsaved", "* * * * * *", "--addr", addr, "--checkpoint-dir", dir, "--",
 		"dd", "if=/dev/zero", "of="+dir+"/large", "bs=1M", "count=2").
 		waitOutput("may restore older state: run unsaved: final state", time.Minute)
+	if got := command(t, "runs", "list", "unsaved", "--addr", addr); !strings.Contains(got.stdout, "state not saved") {
+		t.Errorf("got %+v, want a run whose state is not saved", got)
+	}
 
-	first := addr
 	addr = ports.Loopback(freePorts(t, devSize))
 	launch(t, "dev", "--listen", addr, "--arbiter", "none").waitOutput("in two other terminals", time.Minute)
-	if got := command(
-		t,
-		"status",
-		"--addr",
-		first+","+addr,
-	); !strings.Contains(
-		got.stdout,
-		"another cluster, at "+addr,
-	) {
-		t.Errorf("with the addresses of two clusters: got %+v, want a warning", got)
-	}
 	if got := command(t, "cron", "job", "@yearly", "--addr", addr, "--", "true"); got.code != cli.ExitUsage ||
 		!strings.Contains(got.stderr, "needs an arbiter") {
 		t.Errorf("without an arbiter: got %+v, want code %d", got, cli.ExitUsage)
+	}
+}
+
+func TestAddressesOfTwoClustersDoNotRepeatAKey(t *testing.T) {
+	integration(t, light)
+	right, other := devCluster(t), devCluster(t)
+	both := other + "," + right
+	run := func(flags ...string) result {
+		return command(t, slices.Concat([]string{"run", "job", "--once", "key"}, flags, []string{"--", "env"})...)
+	}
+	for _, got := range []result{
+		run("--addr", both), command(t, "cron", "job", "@yearly", "--addr", both, "--", "env"),
+	} {
+		if got.code != cli.ExitUsage || got.stdout != "" || !strings.Contains(got.stderr, "2 clusters") {
+			t.Errorf("got %+v, want code %d and no run", got, cli.ExitUsage)
+		}
+	}
+	warning := command(t, "status", "--addr", both).stdout
+	id := regexp.MustCompile(`(\w{32})\s+at\s+` + right).FindStringSubmatch(warning)
+	if id == nil {
+		t.Fatalf("got %q, want a warning with the ID of each cluster", warning)
+	}
+	if got := run("--addr", both, "--cluster-id", id[1]); !strings.Contains(got.stdout, "COORDD_CLUSTER_ID="+id[1]) {
+		t.Errorf("got %+v, want a command that inherits the ID", got)
+	}
+	if got := run("--addr", right); got.code != 0 || got.stdout != "" {
+		t.Errorf("got %+v, want the key completed in the chosen cluster", got)
+	}
+	if got := run("--addr", other, "--cluster-id", id[1], "--timeout", "1s"); got.code != cli.ExitUnavailable ||
+		got.stdout != "" || !strings.Contains(got.stderr, "wrong cluster") {
+		t.Errorf("without the chosen cluster: got %+v, want code %d and no run", got, cli.ExitUnavailable)
 	}
 }
 

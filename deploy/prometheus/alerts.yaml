@@ -115,7 +115,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The last attempt of job {{ $labels.lease }} failed or was interrupted.
+          summary: The last attempt of job {{ $labels.lease }} failed, was interrupted or did not save its state.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddjobfailing
 
       - alert: CoorddJobRunningLong

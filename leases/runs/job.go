@@ -85,11 +85,11 @@ func DescribeOffset(ahead time.Duration) string {
 	return fmt.Sprint(ahead.Round(time.Second), " ahead of")
 }
 
-// Failing reports whether the latest attempt that has ended failed or was interrupted.
+// Failing reports whether the latest attempt that has ended failed, was interrupted or left its state unsaved.
 func (j Job) Failing() bool {
 	for _, r := range j.Recent {
 		if r.Outcome != Missed && (r.Outcome != Started || r.Attempt > 1) {
-			return r.Outcome != Completed
+			return r.Outcome != Completed || r.Unsaved()
 		}
 	}
 	return false

@@ -23,6 +23,9 @@ const (
 	MaxPage = 5000
 	// DefaultRetention is the least time for which a record is kept after its last change.
 	DefaultRetention = 90 * 24 * time.Hour
+	// ExitUnsaved is the exit code of a completed run whose final state was not saved. The key does not run again,
+	// but the job's next run may restore older state.
+	ExitUnsaved = 74
 )
 
 // ErrNotRetried means that an earlier attempt did not complete, and the caller does not allow a retry.
@@ -48,7 +51,7 @@ const (
 // Result is how an attempt's work ended.
 type Result struct {
 	Failed   bool
-	ExitCode uint8 // of a failed command; 0 for other work
+	ExitCode uint8 // of a failed command; otherwise 0 or ExitUnsaved
 }
 
 // Run is the latest attempt for a key. Its times are from the members' clocks. A missed run has only
@@ -64,6 +67,9 @@ type Run struct {
 	FinishedAt time.Time    `json:"finished_at,omitzero"`
 	ExitCode   uint8        `json:"exit_code,omitempty"`
 }
+
+// Unsaved reports whether r was completed without a save of its final state.
+func (r Run) Unsaved() bool { return r.Outcome == Completed && r.ExitCode == ExitUnsaved }
 
 // String describes r, as in `key "2026-12-25" was completed at ... by bill on host7 (token 7)`.
 func (r Run) String() string {
@@ -139,7 +145,8 @@ type Backend interface {
 	// fails with leases.ErrNotHeld unless the token holds the lease, and with ErrRecordsLost.
 	Start(ctx context.Context, h Holder, noRetry bool) (r Run, started bool, err error)
 	// Finish records the result of an attempt, even if the lease has ended. It is idempotent. It fails
-	// with leases.ErrNotHeld if a later attempt has started or the key was cleared.
+	// with leases.ErrNotHeld if a later attempt has started or the key was cleared. A later success
+	// replaces a result of ExitUnsaved.
 	Finish(ctx context.Context, h Holder, attempt uint32, result Result) (Run, error)
 	// List returns a page of a job's runs, including missed times unless it selects one key.
 	List(ctx context.Context, r ListRequest) (Page, error)

@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/gateway"
 )
@@ -411,6 +412,33 @@ func TestRequestHeadersAreIgnored(t *testing.T) {
 	}
 	if want := (&coorddv1.AcquireRequest{Name: "a"}); !proto.Equal(got, want) {
 		t.Errorf("the cluster got %v, want %v", got, want)
+	}
+}
+
+func TestCallForAnotherClusterIsRejected(t *testing.T) {
+	var got proto.Message
+	own := leases.NewID()
+	s := serve(t, recording(&got), func(c *gateway.Config) { c.ClusterID = func() leases.ID { return own } })
+	for id, want := range map[string]int{
+		"": http.StatusOK, own.String(): http.StatusOK, leases.NewID().String(): http.StatusConflict,
+		"staging": http.StatusBadRequest,
+	} {
+		got = nil
+		r := s.request(t, "POST", "/v1/acquire", `{"name":"a"}`)
+		r.Header.Set("Coordd-Cluster-Id", id)
+		resp, body := s.do(t, r)
+		if named := resp.Header.Get("Coordd-Cluster-Id"); resp.StatusCode != want || named != own.String() ||
+			(got != nil) != (want == http.StatusOK) {
+			t.Errorf(
+				"%q: got %d %s from cluster %q after the call %v, want %d",
+				id,
+				resp.StatusCode,
+				body,
+				named,
+				got,
+				want,
+			)
+		}
 	}
 }
 

@@ -56,6 +56,9 @@ type Config struct {
 	Authorizer *server.Authorizer
 	// Member is this node's name. Responses to API calls have it in the header Coordd-Member.
 	Member string
+	// ClusterID returns the ID of this node's cluster, or zero before it has one. Responses to API calls have it in
+	// the header Coordd-Cluster-Id, and a call that has another ID there is rejected. Nil stands for zero.
+	ClusterID func() leases.ID
 	// MonitorOnly limits the Server to the health checks and metrics.
 	MonitorOnly bool
 	// Cluster serves the calls concurrently. It may return errors of package leases or of gRPC. It

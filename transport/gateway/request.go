@@ -60,6 +60,10 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	if private && !s.cfg.MonitorOnly {
 		mux.Authenticated(local, server.QuotaOf(ctx))
 		leave()
+		if err := s.checkCluster(w, r); err != nil {
+			writeStatus(w, wire.ToStatus(err))
+			return
+		}
 		w.Header().Set("Coordd-Member", s.cfg.Member)
 		if ticket := server.TicketFor(ctx, local); ticket != "" && r.TLS != nil {
 			w.Header().Set("Coordd-Reconnect-Ticket", ticket)
@@ -98,6 +102,29 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 		r.Header = http.Header{} // keep grpc-gateway from reading timeouts, methods and metadata
 	}
 	route.handler.ServeHTTP(resp, r)
+}
+
+// checkCluster names the cluster in the response, and rejects a request that is meant for another.
+func (s *Server) checkCluster(w http.ResponseWriter, r *http.Request) error {
+	const header = "Coordd-Cluster-Id"
+	var own leases.ID
+	if s.cfg.ClusterID != nil {
+		own = s.cfg.ClusterID()
+	}
+	if !own.IsZero() {
+		w.Header().Set(header, own.String())
+	}
+	text := r.Header.Get(header)
+	if text == "" {
+		return nil
+	}
+	switch want, err := leases.ParseID(text); {
+	case err != nil || want.IsZero():
+		return invalid(header, text, "32 hexadecimal digits, as in the status")
+	case want != own:
+		return &leases.WrongClusterError{Want: want, Got: own}
+	}
+	return nil
 }
 
 // preferredWait returns the timeout of a renewal or reclaim, from a header such as "Prefer: wait=30" (RFC 7240).

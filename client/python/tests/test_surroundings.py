@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from harness import DEAD, PATIENCE, Cluster, Json, Proxy, Reply, error, eventually, free_ports, python
+from harness import DEAD, PATIENCE, Cluster, Json, Proxy, Reply, error, eventually, free_ports, python, server
 
 import coordd
 from coordd import _request, _threads, _transport
@@ -303,6 +303,25 @@ def test_ignores_members_of_another_cluster(proxy: Proxy, name: str) -> None:
     transport = coordd.Client(proxy.url)._transport
     transport._discover()
     assert not transport._discovered
+
+
+def test_stays_with_one_cluster(cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    port, ran = free_ports(), list[coordd.ActiveRun]()
+    with server("dev", "--listen", f"127.0.0.1:{port}"):
+        other = f"127.0.0.1:{port}"
+        list(coordd.Client(other, timeout=PATIENCE).runs(name))  # it serves
+        client = coordd.Client(f"{cluster.addr},{other}")
+        client.run(name, ran.append, key="key")
+        client._transport._preferred = client._transport._configured[-1]  # as after a failover
+        assert client.run(name, ran.append, key="key").skipped
+
+        monkeypatch.setenv("COORDD_CLUSTER_ID", cluster.get("/v1/status")["cluster"]["cluster"])
+        assert coordd.Client(f"{other},{cluster.addr}").run(name, ran.append, key="key").skipped
+        with pytest.raises(coordd.Unavailable, match="wrong cluster"):
+            coordd.Client(other, timeout=0.5).run(name, ran.append, key="key")
+    assert len(ran) == 1
+    with pytest.raises(ValueError, match="cluster_id"):
+        coordd.Client(cluster_id="staging")
 
 
 @pytest.mark.parametrize("is_default", [True, False])

@@ -58,6 +58,29 @@ func describe(all []runs.Run) (s string) {
 	return s
 }
 
+func TestUnsavedStateShowsUntilItIsSaved(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	h := f.grant("key")
+	f.Start(ctx, h, false)
+	finish := func(code uint8, want string) runs.Run {
+		t.Helper()
+		r, err := f.Finish(ctx, h, 1, runs.Result{ExitCode: code})
+		if got := f.summary(t); err != nil || got != want {
+			t.Errorf("after exit code %d: got %q, %v, want %q", code, got, err, want)
+		}
+		return r
+	}
+	unsaved := finish(runs.ExitUnsaved, "failing last, 0 completed")
+	if _, started, err := f.Start(ctx, h, false); started || err != nil {
+		t.Errorf("got %v, %v, want the key to be skipped", started, err)
+	}
+	finish(0, "last, 0 completed")
+	finish(runs.ExitUnsaved, "last, 0 completed") // a delayed copy of the first request
+	if err := f.summarize(ctx, h.Name, unsaved); err != nil || f.summary(t) != "last, 0 completed" {
+		t.Errorf("after a delayed summary: got %q, %v", f.summary(t), err)
+	}
+}
+
 func TestJobSummary(t *testing.T) {
 	f, ctx := newFixture(), t.Context()
 	midnight := f.now

@@ -23,9 +23,12 @@ var (
 	lastSuccess = jobDesc("last_success_timestamp_seconds", "When a key of the job was last completed, or 0.")
 	lastMissed  = jobDesc("last_missed_timestamp_seconds", "The latest missed time among the job's recent runs, or 0.")
 	overdue     = jobDesc("overdue", "1 if the job's latest scheduled time is late, and neither completed nor running.")
-	failing     = jobDesc("failing", "1 if the job's latest attempt that has ended failed or was interrupted.")
-	running     = jobDesc("running_seconds", "How long the job's current attempt has run, or 0.")
-	listed      = prometheus.NewDesc("coordd_jobs_current",
+	failing     = jobDesc(
+		"failing",
+		"1 if the job's latest attempt that has ended failed, was interrupted or left its state unsaved.",
+	)
+	running = jobDesc("running_seconds", "How long the job's current attempt has run, or 0.")
+	listed  = prometheus.NewDesc("coordd_jobs_current",
 		"0 if the job metrics are stale, because the list of jobs cannot be read.", nil, nil)
 )
 

@@ -231,8 +231,9 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 	outcome := runs.Completed
 	if result.Failed {
 		outcome = runs.Failed
-	} else if result.ExitCode != 0 {
-		return runs.Run{}, leases.Invalidf("exit_code", result.ExitCode, "0, unless the attempt failed")
+	} else if result.ExitCode != 0 && result.ExitCode != runs.ExitUnsaved {
+		return runs.Run{}, leases.Invalidf("exit_code", result.ExitCode, "0 or %d, unless the attempt failed",
+			runs.ExitUnsaved)
 	}
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
@@ -249,6 +250,8 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 		case r.Outcome != outcome:
 			return r, leases.Invalidf("outcome", string(outcome), "%s, which this attempt has already recorded",
 				string(r.Outcome))
+		case r.Unsaved() && result.ExitCode == 0: // the later time keeps a delayed summary from undoing this
+			r.ExitCode, r.FinishedAt = 0, r.FinishedAt.Add(time.Millisecond)
 		}
 		return r, nil
 	})

@@ -21,6 +21,7 @@ class Client:
     An omitted argument is read from the variable that the coordd command uses:
 
         addr             COORDD_ADDR             members as HOST:PORT, or the URLs of their JSON API
+        cluster_id       COORDD_CLUSTER_ID       the only cluster to use; by default, the first that responds
         ca               COORDD_CA               PEM file with the CA; enables TLS
         cert, key        COORDD_CERT, COORDD_KEY PEM files of a client certificate
         auth_token_file  COORDD_AUTH_TOKEN_FILE  file with an OIDC token, instead of a certificate
@@ -35,6 +36,7 @@ class Client:
         self,
         addr: str | Sequence[str] | None = None,
         *,
+        cluster_id: str | None = None,
         ca: File = None,
         cert: File = None,
         key: File = None,
@@ -63,8 +65,11 @@ class Client:
             raise ValueError("addr is empty: name at least one member")
         if not 0 < timeout < math.inf:
             raise ValueError(f"invalid timeout {timeout}: want more than 0 seconds")
+        cluster = setting(cluster_id, "CLUSTER_ID").lower()
+        if cluster and not re.fullmatch("[0-9a-f]{32}", cluster):
+            raise ValueError(f"invalid cluster_id {cluster[:40]!r}: want 32 hexadecimal digits")
         addresses = addr.split(",") if isinstance(addr, str) else addr
-        self._transport = Transport(addresses, credentials, timeout)
+        self._transport = Transport(addresses, credentials, timeout, cluster)
         self._owner = {"site": setting(site, "SITE"), "label": label or program()}
 
     def lease(self, name: str, *, ttl: float | None = None, wait: float | None = None) -> Holder:

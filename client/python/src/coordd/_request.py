@@ -17,6 +17,7 @@ from ._tls import Credentials, handshake
 Json = dict[str, Any]
 IdleSelector = getattr(selectors, "PollSelector", selectors.SelectSelector)  # these need no descriptor
 
+CLUSTER_HEADER = "Coordd-Cluster-Id"
 MAX_RESPONSE_BYTES = 128 << 20  # 64 conflicting checkpoint versions in base64
 SLOW_HANDSHAKE = 1.0  # seconds that show an overloaded member
 
@@ -27,13 +28,25 @@ ERRORS: dict[str, type[Error]] = {
     "RECORDS_LOST": StateLost,
     "UNAUTHENTICATED": AccessDenied,
     "PERMISSION_DENIED": AccessDenied,
+    "WRONG_CLUSTER": Unavailable,
 }
+
+
+class ClusterPin:
+    """The only cluster that a client uses. Members of any other reject a request that has these headers."""
+
+    def __init__(self, cluster: str = "") -> None:
+        self.headers = {CLUSTER_HEADER: cluster} if cluster else {}
+
+    def accept(self, cluster: str) -> bool:
+        """Pin cluster unless one is pinned, and report whether they match. Older members name none."""
+        return not cluster or self.headers.setdefault(CLUSTER_HEADER, cluster) == cluster  # atomic without a lock
 
 
 class Member:
     """The address of a JSON API. Threads replace its fields whole, so it needs no lock."""
 
-    def __init__(self, address: str, tls: bool, cluster: str = "") -> None:
+    def __init__(self, address: str, tls: bool, cluster: str = "", pin: ClusterPin | None = None) -> None:
         """address is the API's URL or the member's --listen address."""
         url = urllib.parse.urlsplit(address if "://" in address else f"//{address}")
         if url.scheme == "http" and tls:
@@ -46,6 +59,7 @@ class Member:
             raise ValueError(f"invalid address {address!r}: want HOST:PORT or https://HOST:PORT")
         self.host, self.port = url.hostname, port if url.scheme else port + 1
         self._listen_address = "" if url.scheme else address
+        self.pin = pin or ClusterPin()
         self.cluster = cluster  # set if it was discovered; every connection must then verify it
         self.listed = bool(cluster)  # the cluster lists this address, so it is not a load balancer
         self.node = ""  # its name, if it is listed
@@ -97,6 +111,7 @@ class Connection(http.client.HTTPConnection):
         self.member, self.context = member, context
         self.auto_open = 0  # it would reconnect without TLS
         self.node = ""  # the name of the member that responds
+        self.cluster = ""  # the ID of that member's cluster
         self.was_standby = False  # until its next response; its site may have been silent for a while
         self.skip_once = False  # it is idle only in case the next connection leads to a silent site
         self.last_read: float | None = None  # when the member last sent a response, or a part of its handshake
@@ -274,6 +289,7 @@ class Request:
             self._write(conn, path, body)
         with conn.getresponse() as response:
             conn.node = response.getheader("Coordd-Member", conn.node)
+            conn.cluster = response.getheader(CLUSTER_HEADER, conn.cluster)
             if self._credentials and path in ("/v1/acquire", "/v1/renew") and response.status == 200:
                 self._credentials.use_ticket(response.getheader("Coordd-Reconnect-Ticket", ""))
             return response.status, response.read(MAX_RESPONSE_BYTES)
@@ -285,6 +301,7 @@ class Request:
         headers = {"Content-Type": "application/json"}
         if path in ("/v1/renew", "/v1/reclaim"):
             headers["Prefer"] = "wait=30"  # it stays open, so it may wait to share a write at a congested arbiter
+        headers |= self.member.pin.headers
         headers |= self._credentials.headers() if self._credentials else {}
         try:
             conn.request("GET" if body is None else "POST", path, body, headers)

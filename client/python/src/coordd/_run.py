@@ -27,7 +27,7 @@ class Run:
     started_at: datetime | None
     finished_at: datetime | None
     site: str
-    exit_code: int  # of a failed command or sys.exit
+    exit_code: int  # of a failed command or sys.exit, or 74 if a completed command did not save its final state
     skipped: bool  # the key was found completed, so the work was not called
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from ._errors import AccessDenied, Error, Held, LeaseLost, Unavailable
-from ._request import Connection, Json, Member, Request
+from ._request import ClusterPin, Connection, Json, Member, Request
 from ._standby import Standby
 from ._threads import TICK, gevent_threads, now, spawn
 from ._tls import Credentials
@@ -97,6 +97,11 @@ def is_denial(err: Error) -> bool:
     return err.code in ("PERMISSION_DENIED", "UNAUTHENTICATED") or err.code == "INVALID" and "field" not in err.details
 
 
+def relevance(err: Error) -> int:
+    """Rank the errors of a call. A member's own error says most, unless it is from another cluster."""
+    return 0 if err.code == "WRONG_CLUSTER" else 2 if err.code else 1
+
+
 class Response(NamedTuple):
     body: Json
     sent: float  # read before the request was sent
@@ -106,10 +111,11 @@ class Transport:
     """Calls a cluster. It has no locks or idle connections, so it is safe to use after a fork."""
 
     def __init__(
-        self, addresses: Sequence[str], credentials: Credentials | None, timeout: float
+        self, addresses: Sequence[str], credentials: Credentials | None, timeout: float, cluster: str = ""
     ) -> None:
         self.timeout = timeout
-        self._configured = [Member(a.strip(), credentials is not None) for a in addresses]
+        self._pin = ClusterPin(cluster)
+        self._configured = [Member(a.strip(), credentials is not None, pin=self._pin) for a in addresses]
         self._discovered: list[Member] = []
         self._sites: dict[str, str] = {}  # of the reachable members, by name
         self._discover_at = 0.0
@@ -210,6 +216,10 @@ class Transport:
                     request, result = results.get(timeout=max(0, wait))
                 except queue.Empty:
                     continue
+                # Even a member that is left from a replaced cluster returns its status.
+                served = not isinstance(result, Error) and path != "/v1/status"
+                if served and request.connection and not self._pin.accept(request.connection.cluster):
+                    result = Unavailable(f"{request.member.describe()} belongs to another cluster", "WRONG_CLUSTER")
                 if standby and request is at_standby:
                     at_standby = None
                     if isinstance(result, Error) and not concerns_lease(result, final):
@@ -236,8 +246,7 @@ class Transport:
                     tls_failures.add(request.member)
                     if tls_failures.issuperset(self._configured):
                         raise AccessDenied(f"{result}; check the TLS settings")
-                if result.code or not (last and last.code):  # a member's own error says more
-                    last = result
+                last = max(result, last or result, key=relevance)
                 if request.too_busy or result.details.get("resource") == CLIENT_LIMIT:
                     limit = min(2 ** min(refusals, 5), MAX_REFUSED_BACKOFF, max((deadline - now()) / 2, 1))
                     send_at, refusals = now() + limit * random.uniform(0.5, 1), refusals + 1
@@ -285,6 +294,8 @@ class Transport:
         return members[(members.index(member) + 1) % len(members) if member in members else 0]
 
     def _explain(self, err: Error) -> str:
+        if err.code == "WRONG_CLUSTER":
+            return f"{err}; check the addresses and the cluster ID, or create a new Client if the cluster was replaced"
         if self._has_worked or err.code:
             return str(err)
         if self._is_default:
@@ -331,7 +342,7 @@ class Transport:
         cluster, listed = status["cluster"]["cluster"], {}
         for entry in status["cluster"]["members"][:MAX_DISCOVERED]:
             with contextlib.suppress(ValueError):  # it has no address yet
-                member = Member(entry["address"], self._credentials is not None, cluster)
+                member = Member(entry["address"], self._credentials is not None, cluster, self._pin)
                 listed[str(member)], member.node = member, entry["name"]
         if not cluster or not listed:
             raise Unavailable("the node has no cluster yet")

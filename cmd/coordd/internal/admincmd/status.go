@@ -9,7 +9,6 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/protojson"
@@ -54,8 +53,9 @@ NAME, it acts as coordd lease get.`,
 				if view.granting() && view.cluster.Authority != nil && !op.JSON() {
 					view.jobs = describeJobs(ctx, c)
 				}
-				if len(op.Addrs) > 1 && view.cluster.GetCluster() != "" {
-					view.verdict.Problems = append(view.verdict.Problems, checkAddresses(ctx, c, view.cluster)...)
+				if mixed := c.CheckAddrs(ctx); mixed != nil {
+					view.verdict.Problems = append(view.verdict.Problems,
+						&coorddv1.Problem{Cause: mixed.Error(), NextStep: cli.OneClusterAdvice})
 				}
 				return nil
 			})
@@ -74,20 +74,6 @@ NAME, it acts as coordd lease get.`,
 	cmd.Flags().BoolVarP(&view.verbose, "verbose", "v", false,
 		"also show the state of the protocol, checkpoints and topics")
 	return op.Register(cmd)
-}
-
-// checkAddresses warns of addresses in another cluster. A new client would use it while the others are down.
-func checkAddresses(ctx context.Context, c *transport.Conn, own *coorddv1.ClusterStatus) []*coorddv1.Problem {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-	foreign := c.Foreign(ctx, own.Cluster)
-	if len(foreign) == 0 {
-		return nil
-	}
-	return []*coorddv1.Problem{{
-		Cause:    "--addr also lists another cluster, at " + strings.Join(foreign, ", ") + ", so jobs may run in both",
-		NextStep: "give every client the addresses of one cluster only",
-	}}
 }
 
 // describeJobs summarizes the jobs that the caller may read. It returns "" if there are none or they

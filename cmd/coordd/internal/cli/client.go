@@ -25,12 +25,16 @@ const DefaultAddr = client.DefaultAddr
 type ClientFlags struct {
 	Addrs   Addresses
 	Timeout time.Duration // limits the search for a serving node
+	cluster IDFlag
 	tls     CredentialFlags
 }
+
+const clusterFlag = "cluster-id"
 
 func (c *ClientFlags) Register(fs *pflag.FlagSet) {
 	c.Addrs = Addresses{DefaultAddr}
 	fs.Var(&c.Addrs, "addr", "addresses of one or more members")
+	fs.Var(&c.cluster, clusterFlag, "use only this cluster (default: the first that responds)")
 	fs.DurationVar(&c.Timeout, "timeout", 15*time.Second, "time limit for reaching the cluster")
 	c.tls.Register(fs)
 }
@@ -38,6 +42,9 @@ func (c *ClientFlags) Register(fs *pflag.FlagSet) {
 // Env returns the variables that make a child process connect in the same way, from any directory.
 func (c *ClientFlags) Env() []string {
 	env := []string{EnvName("addr") + "=" + c.Addrs.String()}
+	if id := c.cluster.String(); id != "" {
+		env = append(env, EnvName(clusterFlag)+"="+id)
+	}
 	for flag, file := range map[string]string{
 		"cert": c.tls.cert, "key": c.tls.key, "ca": c.tls.ca, tokenFileFlag: c.tls.token,
 	} {
@@ -59,6 +66,9 @@ func (c *ClientFlags) DialToAcquire(stderr io.Writer) (*transport.Conn, error) {
 	return c.dial(transport.DialConfig{NewClient: true, Log: slog.New(warningHandler{stderr})})
 }
 
+// OneClusterAdvice is the next step after an error of transport.Conn.CheckAddrs.
+const OneClusterAdvice = "list only one cluster in --addr, or choose one with --" + clusterFlag
+
 // warningHandler prints the messages of warnings like a command's own.
 type warningHandler struct{ w io.Writer }
 
@@ -79,7 +89,7 @@ func (c *ClientFlags) dial(cfg transport.DialConfig) (*transport.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	cfg.Addrs, cfg.TLS, cfg.FailOnTLSError = c.Addrs, tls, true
+	cfg.Addrs, cfg.Cluster, cfg.TLS, cfg.FailOnTLSError = c.Addrs, leases.ID(c.cluster), tls, true
 	return transport.Dial(cfg)
 }
 

@@ -189,7 +189,7 @@ func (c *Choice) Set(s string) error {
 	return nil
 }
 
-// IDFlag is a session ID, attempt ID or proof. Zero means unset.
+// IDFlag is the ID of a cluster, session or attempt, or a proof. Zero means unset.
 type IDFlag leases.ID
 
 func (i *IDFlag) Type() string { return "id" }

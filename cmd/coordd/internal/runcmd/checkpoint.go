@@ -123,7 +123,6 @@ func (j *job) saveFinal(s *saver) error {
 	if s == nil {
 		return nil
 	}
-	defer s.close()
 	ctx, cancel := context.WithTimeoutCause(context.Background(), finalSaveTimeout,
 		fmt.Errorf("timed out after %v", finalSaveTimeout))
 	defer cancel()

@@ -96,7 +96,7 @@ func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 			return err
 		})
 		if err == nil {
-			s.connectEarly(ctx, c)
+			err = s.connectEarly(ctx, c)
 		}
 		if s.stopping {
 			break
@@ -145,12 +145,15 @@ const connectInterval = time.Minute
 const deniedInterval = 5 * time.Second
 
 // connectEarly opens the first session, or a cluster that fills up later would refuse the first run as a new
-// client. Only that run reports a failure.
-func (s *scheduler) connectEarly(ctx context.Context, c *client.Client) {
+// client. It returns only errors in the flags, and leaves it to that run to report others.
+func (s *scheduler) connectEarly(ctx context.Context, c *client.Client) error {
 	ctx, cancel := context.WithTimeout(ctx, s.conn.Timeout)
 	defer cancel()
-	sig, _ := s.interruptible(ctx, func(ctx context.Context) error { return s.connect(ctx, c) })
-	s.stopOn(sig)
+	sig, err := s.interruptible(ctx, func(ctx context.Context) error { return s.connect(ctx, c) })
+	if s.stopOn(sig); cli.ExitCode(err) == cli.ExitUsage {
+		return err
+	}
+	return nil
 }
 
 // sleepUntil waits for the wall clock, which it rereads in case that is set, or for a signal.

@@ -20,6 +20,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -48,6 +49,7 @@ type job struct {
 	waitEnd time.Time // when --wait ends for the current term
 	// startAttempt, if set, replaces Client.StartRun.
 	startAttempt func(context.Context, *client.Client, *client.Lease) (runs.Run, bool, error)
+	checkAddrs   func(context.Context) error // nil without a connection of its own
 
 	connected     bool        // a serving node has been found
 	accepted      atomic.Bool // an acquire was queued or granted, so the flags suited the cluster's settings
@@ -95,6 +97,7 @@ func (j *job) run(ctx context.Context, loop func(context.Context, *client.Client
 		return err
 	}
 	defer conn.Close()
+	j.checkAddrs = conn.CheckAddrs
 	c := client.New(conn, client.WithOwner(j.owner()))
 	defer j.closeClient(ctx, c)
 	return loop(ctx, c)
@@ -170,7 +173,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 			}
 			return term{err: err}
 		}
-		_ = j.recordResult(c, lease, cli.ExitCode(err)) // otherwise it counts as interrupted
+		_ = j.recordResult(c, lease, failure(cli.ExitCode(err))) // otherwise it counts as interrupted
 		return term{outcome: failed, err: err, last: true}
 	}
 	ran, lost := clock.System().Now().Sub(startTime), lease.Err()
@@ -181,9 +184,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		j.warnf("run %s: terminated processes that outlived the command; make it wait for them, or raise --linger",
 			j.name)
 	}
-	saveErr := j.saveFinal(s)
-	outcome, recordErr := j.finishRun(c, lease, result)
-	saveErr = errors.Join(saveErr, recordErr)
+	outcome, saveErr := j.saveAndFinish(c, lease, s, result)
 	j.holdUntil(lease, startTime.Add(j.atLeast))
 	code, _ := j.classify(result)
 	return term{
@@ -278,7 +279,7 @@ func (j *job) queue(ctx context.Context, c *client.Client) (*client.Lease, error
 	}))
 }
 
-// connect waits for a serving node before the first acquire, and warns about a short TTL.
+// connect waits for a serving node before the first acquire, checks the addresses and warns about a short TTL.
 func (j *job) connect(ctx context.Context, c *client.Client) error {
 	if j.connected {
 		return nil
@@ -292,6 +293,11 @@ func (j *job) connect(ctx context.Context, c *client.Client) error {
 	}
 	if err != nil {
 		return err
+	}
+	if j.checkAddrs != nil {
+		if err := j.checkAddrs(ctx); err != nil {
+			return errs.Advise(err, cli.OneClusterAdvice)
+		}
 	}
 	j.connected = true
 	if leases.DomainOf(j.name) != "" { // its delegate renews it during takeovers and elections

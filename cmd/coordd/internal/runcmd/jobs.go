@@ -62,6 +62,9 @@ func formatTime(t time.Time, zero string) string {
 }
 
 func describeOutcome(r runs.Run) string {
+	if r.Unsaved() {
+		return "completed (state not saved)"
+	}
 	if r.ExitCode != 0 {
 		return fmt.Sprintf("%s (exit %d)", r.Outcome, r.ExitCode)
 	}

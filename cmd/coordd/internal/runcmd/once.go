@@ -142,10 +142,26 @@ func (j *job) onceEnv() []string {
 	return env
 }
 
+// saveAndFinish saves the final state, records the command's result and closes s. The result does not wait for a
+// save that fails, because a crash would then repeat the key. It outlasts an outage, so the save is retried after it.
+func (j *job) saveAndFinish(c *client.Client, lease *client.Lease, s *saver, r supervisor.Result) (outcome, error) {
+	defer s.close()
+	saveErr := j.saveFinal(s)
+	outcome, recordErr := j.finishRun(c, lease, r, saveErr == nil)
+	if cli.Retryable(saveErr) && j.once.key != "" && outcome != interrupted && !j.stopping {
+		if saveErr = j.saveFinal(s); saveErr == nil && outcome == completed {
+			ctx, cancel := context.WithTimeout(context.Background(), finalSaveTimeout)
+			defer cancel()
+			_, _ = c.FinishRun(ctx, lease, j.attempt, runs.Result{}) // otherwise the job only looks worse than it is
+		}
+	}
+	return outcome, errors.Join(saveErr, recordErr)
+}
+
 // finishRun records the command's result. A command that was stopped or killed has none, even if it
 // exited with 0, because it may have done any part of its work. It returns an error if the command
 // succeeded but the key is not recorded as completed.
-func (j *job) finishRun(c *client.Client, lease *client.Lease, r supervisor.Result) (outcome, error) {
+func (j *job) finishRun(c *client.Client, lease *client.Lease, r supervisor.Result, saved bool) (outcome, error) {
 	code, _ := j.classify(r)
 	switch {
 	case j.signaled && code == 0:
@@ -153,15 +169,21 @@ func (j *job) finishRun(c *client.Client, lease *client.Lease, r supervisor.Resu
 	case j.signaled || r.Lost || r.TimedOut || r.SupervisorKilled || r.Status.Signaled():
 		return interrupted, nil
 	case code != 0:
-		return failed, j.recordResult(c, lease, code)
+		return failed, j.recordResult(c, lease, failure(code))
 	case r.CutShort:
 		return interrupted, j.notCompleted("some of its processes had not finished")
 	}
-	if err := j.recordResult(c, lease, 0); err != nil {
+	var success runs.Result
+	if !saved {
+		success.ExitCode = runs.ExitUnsaved
+	}
+	if err := j.recordResult(c, lease, success); err != nil {
 		return interrupted, err
 	}
 	return completed, nil
 }
+
+func failure(code int) runs.Result { return runs.Result{Failed: true, ExitCode: uint8(code)} }
 
 // notCompleted returns the error for a command that exited with 0 too early, or nil without --once.
 func (j *job) notCompleted(reason string) error {
@@ -174,7 +196,7 @@ func (j *job) notCompleted(reason string) error {
 // recordResult has no time limit, because without the record a completed key would run again. It
 // continues after the lease is lost, since the result is accepted until a later attempt starts. Only
 // a repeated signal ends it.
-func (j *job) recordResult(c *client.Client, lease *client.Lease, code int) error {
+func (j *job) recordResult(c *client.Client, lease *client.Lease, result runs.Result) error {
 	if j.once.key == "" {
 		return nil
 	}
@@ -183,7 +205,7 @@ func (j *job) recordResult(c *client.Client, lease *client.Lease, code int) erro
 	done := make(chan error, 1)
 	go func() {
 		done <- reportIfSlow(ctx, func(ctx context.Context) error {
-			_, err := c.FinishRun(ctx, lease, j.attempt, runs.Result{Failed: code != 0, ExitCode: uint8(code)})
+			_, err := c.FinishRun(ctx, lease, j.attempt, result)
 			return err
 		}, func(err error) {
 			j.warnf("run %s: %s; keeping the lease and retrying until it is recorded", j.name, cli.OneLine(err))

@@ -22,6 +22,8 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 // outageJob is a job with --once, on a node whose run records can be made unavailable.
@@ -30,6 +32,7 @@ type outageJob struct {
 	t                     *testing.T
 	job                   *job
 	startDown, finishDown atomic.Bool
+	oldMember, savesDown  atomic.Bool
 	holder                atomic.Pointer[runs.Holder] // of the latest call that failed
 	session               leases.ID                   // of the job's client
 	ended                 chan term
@@ -65,7 +68,36 @@ func (r outageRuns) Finish(ctx context.Context, h runs.Holder, attempt uint32, r
 		r.o.holder.Store(&h)
 		return runs.Run{}, errArbiterDown
 	}
+	if r.o.oldMember.Load() && !result.Failed && result.ExitCode != 0 {
+		return runs.Run{}, leases.Invalidf("exit_code", result.ExitCode, "0, unless the attempt failed")
+	}
 	return r.Backend.Finish(ctx, h, attempt, result)
+}
+
+type outageCheckpoints struct {
+	checkpoints.Backend
+	o *outageJob
+}
+
+func (o *outageJob) Checkpoints() checkpoints.Backend {
+	return outageCheckpoints{o.Node.Checkpoints(), o}
+}
+
+func (c outageCheckpoints) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
+	if c.o.savesDown.Load() {
+		return peers.Receipt{}, errArbiterDown
+	}
+	return c.Backend.Put(ctx, p, want)
+}
+
+// wantRecord checks that the key is completed, and whether its state is marked as unsaved.
+func (o *outageJob) wantRecord(unsaved bool) {
+	o.t.Helper()
+	page, err := o.Runs().List(o.t.Context(), runs.ListRequest{Lease: o.job.name, Limit: 1})
+	if err != nil || len(page.Runs) != 1 || page.Runs[0].Outcome != runs.Completed ||
+		page.Runs[0].Unsaved() != unsaved {
+		o.t.Errorf("got %#v, %v, want a completed run with unsaved=%v", page.Runs, err, unsaved)
+	}
 }
 
 func (o *outageJob) start(name, flags string) {
@@ -181,6 +213,29 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.await("lease lost; still trying")
 			o.finishDown.Store(false)
 			o.want(completed, 0)
+		},
+		"final-save": func(o *outageJob, name string) {
+			o.savesDown.Store(true)
+			o.finishDown.Store(true)
+			o.start(name, "--checkpoint-dir "+o.t.TempDir())
+			o.await("keeping the lease")
+			o.savesDown.Store(false)
+			o.finishDown.Store(false)
+			o.want(completed, 0)
+			o.wantRecord(false)
+		},
+		"final-save-fails": func(o *outageJob, name string) {
+			o.savesDown.Store(true)
+			o.start(name, "--checkpoint-dir "+o.t.TempDir())
+			o.want(completed, cli.ExitUnsaved)
+			o.wantRecord(true)
+		},
+		"final-save-fails-at-old-member": func(o *outageJob, name string) {
+			o.savesDown.Store(true)
+			o.oldMember.Store(true)
+			o.start(name, "--checkpoint-dir "+o.t.TempDir())
+			o.want(completed, cli.ExitUnsaved)
+			o.wantRecord(false)
 		},
 		"finish-abandoned": func(o *outageJob, name string) {
 			o.finishDown.Store(true)

@@ -92,7 +92,7 @@ type Run struct {
 	Previous         RunOutcome             `protobuf:"varint,6,opt,name=previous,proto3,enum=coordd.v1.RunOutcome" json:"previous,omitempty"` // of the attempt before; unspecified in the first
 	StartedAtUnixMs  int64                  `protobuf:"varint,7,opt,name=started_at_unix_ms,json=startedAtUnixMs,proto3" json:"started_at_unix_ms,omitempty"`
 	FinishedAtUnixMs int64                  `protobuf:"varint,8,opt,name=finished_at_unix_ms,json=finishedAtUnixMs,proto3" json:"finished_at_unix_ms,omitempty"` // 0 without a result
-	ExitCode         uint32                 `protobuf:"varint,9,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"`                             // of a failed command
+	ExitCode         uint32                 `protobuf:"varint,9,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"`                             // of a failed command, or 74 if a completed one did not save its final state
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -202,7 +202,7 @@ type Job struct {
 	Overdue           bool                   `protobuf:"varint,7,opt,name=overdue,proto3" json:"overdue,omitempty"`                                                     // the latest time that should have started is neither completed nor running
 	Recent            []*Run                 `protobuf:"bytes,8,rep,name=recent,proto3" json:"recent,omitempty"`                                                        // up to 14, with the latest first
 	Warning           string                 `protobuf:"bytes,9,opt,name=warning,proto3" json:"warning,omitempty"`                                                      // for the operator, if other_schedule is set
-	Failing           bool                   `protobuf:"varint,10,opt,name=failing,proto3" json:"failing,omitempty"`                                                    // the latest attempt that has ended failed or was interrupted
+	Failing           bool                   `protobuf:"varint,10,opt,name=failing,proto3" json:"failing,omitempty"`                                                    // the latest attempt that has ended failed, was interrupted or left its state unsaved
 	DueAtChangeUnixMs int64                  `protobuf:"varint,12,opt,name=due_at_change_unix_ms,json=dueAtChangeUnixMs,proto3" json:"due_at_change_unix_ms,omitempty"` // it stays due until the first time of a changed schedule
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -451,7 +451,7 @@ type FinishRunRequest struct {
 	Proof         string                 `protobuf:"bytes,4,opt,name=proof,proto3" json:"proof,omitempty"`
 	Attempt       uint32                 `protobuf:"varint,5,opt,name=attempt,proto3" json:"attempt,omitempty"` // from the start response
 	Failed        bool                   `protobuf:"varint,6,opt,name=failed,proto3" json:"failed,omitempty"`
-	ExitCode      uint32                 `protobuf:"varint,7,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"` // optional with failed; up to 255
+	ExitCode      uint32                 `protobuf:"varint,7,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"` // up to 255 with failed; otherwise 0, or 74 if the final state was not saved
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -353,7 +353,8 @@ const JOB_STATES = [
 const ago = ms => `${duration(Date.now() - ms)} ago`;
 const dateTime = ms => new Date(Number(ms)).toLocaleString(undefined,
   { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
-const runResult = r => capitalize(outcome(r).name) + (r.exit_code > 0 ? `, exit ${r.exit_code}` : "");
+const runResult = r => capitalize(outcome(r).name) +
+  (!r.exit_code ? "" : is(r, "completed") ? ", state not saved" : `, exit ${r.exit_code}`);
 const runMark = o => el(`span.run.${o.name}.${o.tone}`, o.symbol);
 
 // Only a strip's latest run is a tab stop. The arrow keys reach the others.

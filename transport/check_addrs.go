@@ -1,0 +1,74 @@
+package transport
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/leases"
+)
+
+// checkAddrsTimeout is short, because a job waits for it while a site is silent.
+const checkAddrsTimeout = time.Second
+
+// CheckAddrs returns an error that matches leases.ErrInvalid if the configured addresses lead to several clusters
+// that could grant a lease, and DialConfig.Cluster does not choose one. Call it after the first response: it then
+// asks only the addresses that are not those of known members. It ignores any that do not respond within 1s.
+func (c *Conn) CheckAddrs(ctx context.Context) error {
+	if len(c.cfg.Addrs) == 1 || !c.cfg.Cluster.IsZero() {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, checkAddrsTimeout)
+	defer cancel()
+	ids := make([]string, len(c.cfg.Addrs))
+	var calls sync.WaitGroup
+	for i, addr := range c.cfg.Addrs {
+		calls.Go(func() { ids[i] = c.clusterAt(ctx, addr) })
+	}
+	calls.Wait()
+
+	addrs := map[string][]string{} // by cluster ID
+	for i, id := range ids {
+		addrs[id] = append(addrs[id], c.cfg.Addrs[i])
+	}
+	if delete(addrs, ""); len(addrs) < 2 {
+		return nil
+	}
+	var clusters []string
+	for _, id := range slices.Sorted(maps.Keys(addrs)) {
+		clusters = append(clusters, fmt.Sprintf("%s at %s", id, strings.Join(addrs[id], ",")))
+	}
+	return errs.Errorf(leases.ErrInvalid, "the addresses lead to %d clusters (%s), so a job could run in each",
+		len(addrs), strings.Join(clusters, " and "))
+}
+
+// clusterAt returns the ID of the cluster at addr. It returns "" if that is unknown, or if the member has no leader
+// and does not serve, like one that is left from a replaced cluster.
+func (c *Conn) clusterAt(ctx context.Context, addr string) string {
+	c.mu.Lock()
+	pinned, failure := c.pinned, c.unreachableError(addr)
+	known := slices.Contains(c.members, addr) || slices.Contains(c.members, c.reconnect.backends[addr])
+	isNew := c.links[addr] == nil
+	c.mu.Unlock()
+	if known {
+		return pinned.String()
+	}
+	if errors.Is(failure, leases.ErrUnavailable) {
+		return ""
+	}
+	l, err := c.acquireLink(addr)
+	if err != nil {
+		return ""
+	}
+	defer c.releaseLink(l, isNew)
+	if r, _ := c.nodeStatus(ctx, l, ""); r.GetCluster().GetServing() || r.GetCluster().GetLeader() != "" {
+		return r.GetCluster().GetCluster()
+	}
+	return ""
+}
