@@ -24,7 +24,11 @@ func (c *Conn) CheckAddrs(ctx context.Context) error {
 	if len(c.cfg.Addrs) == 1 || !c.cfg.Cluster.IsZero() {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, checkAddrsTimeout)
+	timeout := checkAddrsTimeout
+	if end, ok := ctx.Deadline(); ok {
+		timeout = min(timeout, time.Until(end)/4) // the caller's next request needs the rest
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	ids := make([]string, len(c.cfg.Addrs))
 	var calls sync.WaitGroup

@@ -29,9 +29,9 @@ type DialConfig struct {
 	Log     *slog.Logger
 	// Cluster is the ID of the only cluster to use. If it is zero, that is the first one that responds.
 	Cluster leases.ID
-	// FailOnTLSError reports a TLS failure at every address as leases.ErrInvalid, which clients do
-	// not retry. It applies only until the cluster has been reached once.
-	FailOnTLSError bool
+	// FailOnMismatch reports a TLS failure or another cluster at every address as leases.ErrInvalid, which
+	// clients do not retry. It applies only until the cluster has been reached once.
+	FailOnMismatch bool
 	// Direct uses only Addrs and redirects, and never asks a member to forward a call. Members set
 	// it when they forward, so that a call cannot travel in a loop.
 	Direct bool

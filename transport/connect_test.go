@@ -52,7 +52,7 @@ func TestNameInErrorDecidesNothing(t *testing.T) {
 				return &leases.UnavailableError{Reason: reason}
 			}})()
 			c := dial(t, transport.DialConfig{
-				Addrs: []string{"n1:7420"}, Network: f.Host("client"), FailOnTLSError: true,
+				Addrs: []string{"n1:7420"}, Network: f.Host("client"), FailOnMismatch: true,
 			})
 			defer c.Close()
 			_, err := c.Open(t.Context(), leases.NewID(), "", nil)

@@ -73,9 +73,10 @@ func (c *Conn) isAdvertised(addr string) bool {
 	return addr != "" && !c.cfg.Direct && !c.isConfigured(addr)
 }
 
-// verifyAdvertised checks the cluster at an advertised address before a call is sent there.
-func (c *Conn) verifyAdvertised(ctx context.Context, l *link) error {
-	if !c.isAdvertised(l.addr) || c.pinnedCluster() == nil {
+// verifyUnknown checks the cluster before a call is sent to an advertised address, or to any address until the
+// pinned cluster has responded. Another cluster could give the call a domain, or end the search with its own limits.
+func (c *Conn) verifyUnknown(ctx context.Context, l *link) error {
+	if !c.isAdvertised(l.addr) && c.reached.Load() || c.pinnedCluster() == nil {
 		return nil
 	}
 	return c.verifyCluster(ctx, l)

@@ -32,7 +32,7 @@ type unreachable struct {
 // forward the call, if the leader or delegate is known to be unreachable.
 func (c *Conn) forwarding(visit visitor) visitor {
 	return func(try context.Context, l *link, s *search) error {
-		err := c.verifyAdvertised(try, l)
+		err := c.verifyUnknown(try, l)
 		if err == nil {
 			err = visit(try, l, s)
 		}

@@ -235,10 +235,10 @@ func isAccessError(err error) bool {
 	return errors.Is(err, leases.ErrDenied) || errors.Is(err, leases.ErrUnauthenticated)
 }
 
-// searchError returns the error of a failed search; see DialConfig.FailOnTLSError.
+// searchError returns the error of a failed search; see DialConfig.FailOnMismatch.
 func (c *Conn) searchError(s *search) error {
-	onlyTLS := !slices.ContainsFunc(s.failures, func(f failure) bool { return !errors.Is(f.err, mux.ErrTLS) })
-	if c.cfg.FailOnTLSError && !c.reached.Load() && len(s.queue) == 0 && onlyTLS {
+	transient := func(f failure) bool { return !errs.IsAny(f.err, mux.ErrTLS, leases.ErrWrongCluster) }
+	if c.cfg.FailOnMismatch && !c.reached.Load() && len(s.queue) == 0 && !slices.ContainsFunc(s.failures, transient) {
 		return errs.Errorf(leases.ErrInvalid, "%v", s.err())
 	}
 	return s.err()

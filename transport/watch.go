@@ -59,7 +59,7 @@ func (w *watch) find(ctx context.Context, begin func(context.Context, *link) err
 	c := w.conn
 	var rejected error
 	visit := func(try context.Context, l *link, _ *search) error {
-		err := c.verifyAdvertised(try, l)
+		err := c.verifyUnknown(try, l)
 		if err == nil {
 			err = begin(try, l)
 		}

@@ -322,6 +322,9 @@ func TestCronCountsAttemptsOfAllSchedulers(t *testing.T) {
 	if got := command(t, "runs", "list", "unsaved", "--addr", addr); !strings.Contains(got.stdout, "state not saved") {
 		t.Errorf("got %+v, want a run whose state is not saved", got)
 	}
+	if got := command(t, "runs", "list", "--addr", addr); !strings.Contains(got.stdout, `warning: job "unsaved"`) {
+		t.Errorf("got %+v, want a warning", got)
+	}
 
 	addr = ports.Loopback(freePorts(t, devSize))
 	launch(t, "dev", "--listen", addr, "--arbiter", "none").waitOutput("in two other terminals", time.Minute)
@@ -345,6 +348,9 @@ func TestAddressesOfTwoClustersDoNotRepeatAKey(t *testing.T) {
 			t.Errorf("got %+v, want code %d and no run", got, cli.ExitUsage)
 		}
 	}
+	if got := command(t, "runs", "list", "--addr", other); !strings.Contains(got.stdout, "no jobs") {
+		t.Errorf("got %+v, want no trace of the refused jobs", got)
+	}
 	warning := command(t, "status", "--addr", both).stdout
 	id := regexp.MustCompile(`(\w{32})\s+at\s+` + right).FindStringSubmatch(warning)
 	if id == nil {
@@ -356,9 +362,9 @@ func TestAddressesOfTwoClustersDoNotRepeatAKey(t *testing.T) {
 	if got := run("--addr", right); got.code != 0 || got.stdout != "" {
 		t.Errorf("got %+v, want the key completed in the chosen cluster", got)
 	}
-	if got := run("--addr", other, "--cluster-id", id[1], "--timeout", "1s"); got.code != cli.ExitUnavailable ||
+	if got := run("--addr", other, "--cluster-id", id[1], "--wait", "forever"); got.code != cli.ExitUsage ||
 		got.stdout != "" || !strings.Contains(got.stderr, "wrong cluster") {
-		t.Errorf("without the chosen cluster: got %+v, want code %d and no run", got, cli.ExitUnavailable)
+		t.Errorf("without the chosen cluster: got %+v, want code %d and no run", got, cli.ExitUsage)
 	}
 }
 

@@ -27,7 +27,8 @@ func TestEveryFlagHasEnv(t *testing.T) {
 			if long := "arbiter-" + f.Name; cmd.Parent().Name() == "arbiter" && serve.Lookup(long) != nil {
 				name = cli.EnvName(long)
 			}
-			if slices.Contains([]string{"yes", "now", "force", "holders-stopped"}, f.Name) {
+			if slices.Contains([]string{"yes", "now", "force", "holders-stopped"}, f.Name) ||
+				f.Name == "cluster-id" && cmd.Parent().Name() == "arbiter" {
 				if len(f.Annotations[cli.EnvAnnotation]) > 0 || strings.Contains(f.Usage, name) {
 					t.Errorf("%s --%s: got %v and %q, want no variable",
 						cmd.CommandPath(), f.Name, f.Annotations, f.Usage)

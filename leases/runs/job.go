@@ -87,16 +87,26 @@ func DescribeOffset(ahead time.Duration) string {
 
 // Failing reports whether the latest attempt that has ended failed, was interrupted or left its state unsaved.
 func (j Job) Failing() bool {
+	r, ok := j.lastEnded()
+	return ok && (r.Outcome != Completed || r.Unsaved())
+}
+
+// lastEnded returns the latest run that has an attempt that has ended.
+func (j Job) lastEnded() (Run, bool) {
 	for _, r := range j.Recent {
 		if r.Outcome != Missed && (r.Outcome != Started || r.Attempt > 1) {
-			return r.Outcome != Completed || r.Unsaved()
+			return r, true
 		}
 	}
-	return false
+	return Run{}, false
 }
 
 // Warning returns what a scheduler should tell its operator, or "".
 func (j Job) Warning() string {
+	if r, _ := j.lastEnded(); r.Unsaved() {
+		return fmt.Sprintf("job %q completed key %q without saving its final state, so the next run may repeat work; "+
+			"see CoorddJobFailing in the runbook", j.Lease, r.Key)
+	}
 	if j.OtherSchedule == "" {
 		return ""
 	}

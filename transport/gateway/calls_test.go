@@ -420,7 +420,7 @@ func TestCallForAnotherClusterIsRejected(t *testing.T) {
 	own := leases.NewID()
 	s := serve(t, recording(&got), func(c *gateway.Config) { c.ClusterID = func() leases.ID { return own } })
 	for id, want := range map[string]int{
-		"": http.StatusOK, own.String(): http.StatusOK, leases.NewID().String(): http.StatusConflict,
+		"": http.StatusBadRequest, own.String(): http.StatusOK, leases.NewID().String(): http.StatusConflict,
 		"staging": http.StatusBadRequest,
 	} {
 		got = nil
@@ -439,6 +439,16 @@ func TestCallForAnotherClusterIsRejected(t *testing.T) {
 				want,
 			)
 		}
+	}
+}
+
+// A client must move on from such a member as from any other that cannot serve.
+func TestMemberWithoutAClusterIsUnavailable(t *testing.T) {
+	s := serve(t, recording(new(proto.Message)))
+	r := s.request(t, "POST", "/v1/renew", `{"name":"a"}`)
+	r.Header.Set("Coordd-Cluster-Id", leases.NewID().String())
+	if resp, body := s.do(t, r); resp.StatusCode != http.StatusServiceUnavailable {
+		t.Errorf("got %d %s, want 503", resp.StatusCode, body)
 	}
 }
 

@@ -114,13 +114,15 @@ func (s *Server) checkCluster(w http.ResponseWriter, r *http.Request) error {
 	if !own.IsZero() {
 		w.Header().Set(header, own.String())
 	}
-	text := r.Header.Get(header)
-	if text == "" {
+	if r.Header[header] == nil {
 		return nil
 	}
+	text := r.Header.Get(header)
 	switch want, err := leases.ParseID(text); {
 	case err != nil || want.IsZero():
 		return invalid(header, text, "32 hexadecimal digits, as in the status")
+	case own.IsZero():
+		return &leases.UnavailableError{Reason: s.cfg.Member + " has not joined a cluster yet"}
 	case want != own:
 		return &leases.WrongClusterError{Want: want, Got: own}
 	}

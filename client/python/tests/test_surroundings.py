@@ -305,7 +305,7 @@ def test_ignores_members_of_another_cluster(proxy: Proxy, name: str) -> None:
     assert not transport._discovered
 
 
-def test_stays_with_one_cluster(cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stays_with_one_cluster(cluster: Cluster, proxy: Proxy, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     port, ran = free_ports(), list[coordd.ActiveRun]()
     with server("dev", "--listen", f"127.0.0.1:{port}"):
         other = f"127.0.0.1:{port}"
@@ -314,14 +314,19 @@ def test_stays_with_one_cluster(cluster: Cluster, name: str, monkeypatch: pytest
         client.run(name, ran.append, key="key")
         client._transport._preferred = client._transport._configured[-1]  # as after a failover
         assert client.run(name, ran.append, key="key").skipped
+        with client.lease(name), pytest.raises(coordd.Held):  # a queued acquire is sent to the next address too
+            coordd.Client(f"{cluster.url},{other}").run(name, ran.append, key="key", wait=3)
 
         monkeypatch.setenv("COORDD_CLUSTER_ID", cluster.get("/v1/status")["cluster"]["cluster"])
         assert coordd.Client(f"{other},{cluster.addr}").run(name, ran.append, key="key").skipped
         with pytest.raises(coordd.Unavailable, match="wrong cluster"):
             coordd.Client(other, timeout=0.5).run(name, ran.append, key="key")
+    with pytest.raises(coordd.Unavailable, match="too old"):  # the proxy drops all headers
+        coordd.Client(proxy.url, timeout=0.5).run(f"{name}-2", ran.append, key="key")
     assert len(ran) == 1
-    with pytest.raises(ValueError, match="cluster_id"):
-        coordd.Client(cluster_id="staging")
+    for invalid in "staging", "":
+        with pytest.raises(ValueError, match="cluster_id"):
+            coordd.Client(cluster_id=invalid)
 
 
 @pytest.mark.parametrize("is_default", [True, False])

@@ -66,7 +66,7 @@ class Client:
         if not 0 < timeout < math.inf:
             raise ValueError(f"invalid timeout {timeout}: want more than 0 seconds")
         cluster = setting(cluster_id, "CLUSTER_ID").lower()
-        if cluster and not re.fullmatch("[0-9a-f]{32}", cluster):
+        if (cluster or cluster_id is not None) and not re.fullmatch("[0-9a-f]{32}", cluster):
             raise ValueError(f"invalid cluster_id {cluster[:40]!r}: want 32 hexadecimal digits")
         addresses = addr.split(",") if isinstance(addr, str) else addr
         self._transport = Transport(addresses, credentials, timeout, cluster)

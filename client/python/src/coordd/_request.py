@@ -37,10 +37,13 @@ class ClusterPin:
 
     def __init__(self, cluster: str = "") -> None:
         self.headers = {CLUSTER_HEADER: cluster} if cluster else {}
+        self._is_chosen = bool(cluster)
 
     def accept(self, cluster: str) -> bool:
-        """Pin cluster unless one is pinned, and report whether they match. Older members name none."""
-        return not cluster or self.headers.setdefault(CLUSTER_HEADER, cluster) == cluster  # atomic without a lock
+        """Pin cluster unless one is pinned, and report whether they match."""
+        if not cluster:  # an older member, which ignores the header
+            return not self._is_chosen
+        return self.headers.setdefault(CLUSTER_HEADER, cluster) == cluster  # atomic without a lock
 
 
 class Member:
@@ -248,10 +251,11 @@ class Request:
             conn.close()
             raise
         self._socket = None
-        grace = response[0] >= 500 and getattr(self._decode(*response), "code", "") == "GRACE"
+        code = "" if response[0] == 200 else getattr(self._decode(*response), "code", "")
+        grace = code == "GRACE"
         conn.last_read, conn.expects_delay, conn.was_standby = now(), grace, False
         # Behind a load balancer, a new connection may reach a member that serves. GRACE comes from one.
-        conn.skip_once = response[0] >= 500 and not grace and not self.member.listed
+        conn.skip_once = (response[0] >= 500 and not grace or code == "WRONG_CLUSTER") and not self.member.listed
         if self._idle is None or not conn.sock:
             conn.close()
         else:

@@ -97,6 +97,13 @@ def is_denial(err: Error) -> bool:
     return err.code in ("PERMISSION_DENIED", "UNAUTHENTICATED") or err.code == "INVALID" and "field" not in err.details
 
 
+def is_served(path: str, result: Json | Error) -> bool:
+    """Report whether a result shows a working cluster. A member that is left from a replaced one has a status too."""
+    if isinstance(result, Error):
+        return isinstance(result, (Held, LeaseLost))
+    return path != "/v1/status" or any(result.get("cluster", {}).get(field) for field in ("leader", "serving"))
+
+
 def relevance(err: Error) -> int:
     """Rank the errors of a call. A member's own error says most, unless it is from another cluster."""
     return 0 if err.code == "WRONG_CLUSTER" else 2 if err.code else 1
@@ -216,10 +223,9 @@ class Transport:
                     request, result = results.get(timeout=max(0, wait))
                 except queue.Empty:
                     continue
-                # Even a member that is left from a replaced cluster returns its status.
-                served = not isinstance(result, Error) and path != "/v1/status"
-                if served and request.connection and not self._pin.accept(request.connection.cluster):
-                    result = Unavailable(f"{request.member.describe()} belongs to another cluster", "WRONG_CLUSTER")
+                if is_served(path, result) and request.connection and not self._pin.accept(request.connection.cluster):
+                    cause = "belongs to another cluster" if request.connection.cluster else "is too old for cluster_id"
+                    result = Unavailable(f"{request.member.describe()} {cause}", "WRONG_CLUSTER")
                 if standby and request is at_standby:
                     at_standby = None
                     if isinstance(result, Error) and not concerns_lease(result, final):

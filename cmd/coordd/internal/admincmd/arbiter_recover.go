@@ -62,6 +62,7 @@ run coordd arbiter accept-lost-runs.`,
 	fs.Uint32Var(&o.known.Epoch, "last-epoch", 0, "highest epoch used so far, if the table may not show it")
 	fs.StringSliceVar(&o.known.Candidates, "members", nil, "no record: the members' `names`")
 	fs.StringVar(&o.cluster, "cluster-id", "", "no record: the cluster's `ID` (default: a new one)")
+	_ = fs.SetAnnotation("cluster-id", cli.NoEnvAnnotation, []string{}) // the flag exists
 	fs.DurationVar(&o.lease, "authority-lease", authority.DefaultLease, "no record: as for serve")
 	fs.DurationVar(&o.minGrace, "min-grace-period", authority.DefaultCeiling, "no record: as for serve")
 	fs.Uint32Var(&shards.Count, "shards", leases.DefaultShards, "no record: as for serve")

@@ -89,7 +89,7 @@ func (c *ClientFlags) dial(cfg transport.DialConfig) (*transport.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	cfg.Addrs, cfg.Cluster, cfg.TLS, cfg.FailOnTLSError = c.Addrs, leases.ID(c.cluster), tls, true
+	cfg.Addrs, cfg.Cluster, cfg.TLS, cfg.FailOnMismatch = c.Addrs, leases.ID(c.cluster), tls, true
 	return transport.Dial(cfg)
 }
 

@@ -22,6 +22,9 @@ import (
 // EnvAnnotation holds the name of a flag's environment variable.
 const EnvAnnotation = "env"
 
+// NoEnvAnnotation marks a flag without a variable, because another command uses that name for something else.
+const NoEnvAnnotation = "no-env"
+
 // SourceAnnotation records the variable or file that set a flag.
 const SourceAnnotation = "from"
 
@@ -33,7 +36,7 @@ var commandLineOnly = []string{"yes", "now", "force", "holders-stopped"}
 // variable if it does not follow the usual pattern.
 func BindEnv(fs *pflag.FlagSet) {
 	fs.VisitAll(func(f *pflag.Flag) {
-		if slices.Contains(commandLineOnly, f.Name) {
+		if slices.Contains(commandLineOnly, f.Name) || f.Annotations[NoEnvAnnotation] != nil {
 			return
 		}
 		shared := f.Annotations[EnvAnnotation] != nil

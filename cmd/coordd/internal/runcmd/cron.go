@@ -82,6 +82,9 @@ type scheduler struct {
 // loop follows the plan until a signal or a permanent error.
 func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 	start := clock.System().Now()
+	if err := s.connectEarly(ctx, c, cli.ProbeInterval); err != nil && !s.stopping {
+		return err
+	}
 	var announced time.Time
 	for lastWarning := ""; !s.stopping; {
 		warn := func(warning string) {
@@ -95,8 +98,8 @@ func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 			listed, err = c.SetSchedule(ctx, s.name, s.schedule.Schedule)
 			return err
 		})
-		if err == nil {
-			err = s.connectEarly(ctx, c)
+		if err == nil { // a cluster that fills up later would refuse the first run as a new client
+			err = s.connectEarly(ctx, c, s.conn.Timeout)
 		}
 		if s.stopping {
 			break
@@ -143,18 +146,6 @@ const connectInterval = time.Minute
 
 // deniedInterval is how often a scheduler asks again while a changed policy denies its job.
 const deniedInterval = 5 * time.Second
-
-// connectEarly opens the first session, or a cluster that fills up later would refuse the first run as a new
-// client. It returns only errors in the flags, and leaves it to that run to report others.
-func (s *scheduler) connectEarly(ctx context.Context, c *client.Client) error {
-	ctx, cancel := context.WithTimeout(ctx, s.conn.Timeout)
-	defer cancel()
-	sig, err := s.interruptible(ctx, func(ctx context.Context) error { return s.connect(ctx, c) })
-	if s.stopOn(sig); cli.ExitCode(err) == cli.ExitUsage {
-		return err
-	}
-	return nil
-}
 
 // sleepUntil waits for the wall clock, which it rereads in case that is set, or for a signal.
 func (s *scheduler) sleepUntil(at time.Time) {

@@ -17,11 +17,20 @@ import (
 
 func listJobs(ctx context.Context, c *transport.Conn) (cli.Document, error) {
 	jobs, err := c.Runs().Jobs(ctx, "")
-	return jobsView{Jobs: append([]runs.Job{}, jobs...)}, err
+	view := jobsView{Jobs: []jobView{}}
+	for _, j := range jobs {
+		view.Jobs = append(view.Jobs, jobView{j, j.Failing()})
+	}
+	return view, err
+}
+
+type jobView struct {
+	runs.Job
+	IsFailing bool `json:"failing"`
 }
 
 type jobsView struct {
-	Jobs []runs.Job `json:"jobs"`
+	Jobs []jobView `json:"jobs"`
 }
 
 func (v jobsView) WriteText(w io.Writer) {
@@ -37,7 +46,7 @@ func (v jobsView) WriteText(w io.Writer) {
 	}
 }
 
-func jobRow(j runs.Job) []string {
+func jobRow(j jobView) []string {
 	last := runs.Run{Key: "-", Outcome: "-"}
 	if len(j.Recent) > 0 { // a run in progress explains why later times are missed
 		last = j.Recent[max(slices.IndexFunc(j.Recent, func(r runs.Run) bool { return r.Outcome == runs.Started }), 0)]

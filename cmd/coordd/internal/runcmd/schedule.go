@@ -54,6 +54,9 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 	j.waitEnd = time.Now().Add(time.Duration(j.wait))
 	limited, cancel := j.withWait(ctx)
 	defer cancel()
+	if err := j.connectEarly(limited, c, cli.ProbeInterval); err != nil {
+		return err
+	}
 	var listed runs.Job
 	err := j.setSchedule(limited, func(ctx context.Context) (err error) {
 		j.once.key, listed, err = c.DueKey(ctx, j.name, j.schedule.Schedule, j.schedule.startedAt)
@@ -67,6 +70,20 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 	}
 	j.wait = cli.WaitFlag(max(time.Until(j.waitEnd).Round(time.Second), 0))
 	return j.term(ctx, c).err
+}
+
+// connectEarly tries to open the first session, so that wrong addresses are found before a schedule is recorded.
+// It returns an error only for a signal or a wrong flag, and leaves other failures to the next call.
+func (j *job) connectEarly(ctx context.Context, c *client.Client, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	switch sig, err := j.interruptible(ctx, func(ctx context.Context) error { return j.connect(ctx, c) }); {
+	case sig != 0:
+		return j.interruptedBeforeStart(sig)
+	case cli.ExitCode(err) == cli.ExitUsage:
+		return err
+	}
+	return nil
 }
 
 // setSchedule makes a call that records the schedule. It reports delays, and ends at a signal.

@@ -201,7 +201,7 @@ type Job struct {
 	LastSuccessUnixMs int64                  `protobuf:"varint,6,opt,name=last_success_unix_ms,json=lastSuccessUnixMs,proto3" json:"last_success_unix_ms,omitempty"`    // 0: never
 	Overdue           bool                   `protobuf:"varint,7,opt,name=overdue,proto3" json:"overdue,omitempty"`                                                     // the latest time that should have started is neither completed nor running
 	Recent            []*Run                 `protobuf:"bytes,8,rep,name=recent,proto3" json:"recent,omitempty"`                                                        // up to 14, with the latest first
-	Warning           string                 `protobuf:"bytes,9,opt,name=warning,proto3" json:"warning,omitempty"`                                                      // for the operator, if other_schedule is set
+	Warning           string                 `protobuf:"bytes,9,opt,name=warning,proto3" json:"warning,omitempty"`                                                      // for the operator, if other_schedule is set or the last final state was not saved
 	Failing           bool                   `protobuf:"varint,10,opt,name=failing,proto3" json:"failing,omitempty"`                                                    // the latest attempt that has ended failed, was interrupted or left its state unsaved
 	DueAtChangeUnixMs int64                  `protobuf:"varint,12,opt,name=due_at_change_unix_ms,json=dueAtChangeUnixMs,proto3" json:"due_at_change_unix_ms,omitempty"` // it stays due until the first time of a changed schedule
 	unknownFields     protoimpl.UnknownFields
