@@ -103,9 +103,15 @@ func (j *job) interruptedBeforeStart(sig unix.Signal) error {
 }
 
 func (j *job) openSaver(ctx context.Context, c *client.Client, lease *client.Lease) (*saver, error) {
-	dir, err := savedir.Open(j.dir.path)
+	var dir *savedir.Dir
+	err := j.disk.do(0, func() (err error) {
+		if dir, err = savedir.Open(j.dir.path); err != nil {
+			return cli.Exit(cli.ExitUsage, err)
+		}
+		return nil
+	})
 	if err != nil {
-		return nil, cli.Exit(cli.ExitUsage, err)
+		return nil, err
 	}
 	s := &saver{job: j, dir: dir, clock: clock.System()}
 	if err = s.lock(ctx); err == nil {

@@ -45,6 +45,7 @@ type job struct {
 	stderr  io.Writer
 	path    string // the command's executable
 	signals chan os.Signal
+	disk    diskCalls // a saver uses it while there is one
 	attempt runs.Run  // with --once
 	waitEnd time.Time // when --wait ends for the current term
 	// startAttempt, if set, replaces Client.StartRun.
@@ -134,6 +135,9 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 // try acquires the lease and runs the command. It releases the lease after all of the command's
 // processes have exited, the checkpoint and the result are saved and --at-least has elapsed.
 func (j *job) try(ctx context.Context, c *client.Client) term {
+	if err := j.disk.check(); err != nil { // leave the lease to the other schedulers
+		return term{err: fmt.Errorf("run %s: restore %s: %w", j.name, j.dir.path, err), failed: true}
+	}
 	lease, err := j.acquire(ctx, c)
 	defer j.release(ctx, lease)
 	if errors.Is(err, leases.ErrHeld) {

@@ -79,7 +79,7 @@ func (e *putError) Unwrap() error { return e.error }
 func (s *saver) lock(ctx context.Context) error {
 	ctx, cancel := cli.WithFlagTimeout(ctx, s.job.dir.wait, "--restore-wait")
 	defer cancel()
-	return s.dir.Lock(ctx)
+	return s.job.disk.do(s.job.dir.wait, func() error { return s.dir.Lock(ctx) })
 }
 
 // restore replaces the directory's contents with the checkpoint. It validates the whole checkpoint
@@ -106,18 +106,25 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 		)
 	}
 	if view.Winner == nil || !saved.Complete() { // the local files may be the last copy
-		if err := s.dir.RecordSaved(nil); err != nil {
+		if err := s.recordSaved(nil); err != nil {
 			return err
 		}
 	}
-	kept, err := s.dir.Restore(ctx, files, token.String())
-	if kept != "" {
-		s.job.warnf("run %s: moved unsaved files from %s to %s", s.job.name, s.job.dir.path, kept)
-	}
+	err = s.job.disk.do(time.Duration(len(files))*time.Second, func() error { // it syncs each file
+		kept, err := s.dir.Restore(ctx, files, token.String())
+		if kept != "" {
+			s.job.warnf("run %s: moved unsaved files from %s to %s", s.job.name, s.job.dir.path, kept)
+		}
+		return err
+	})
 	if _, invalid := errors.AsType[*savedir.EntryError](err); invalid {
 		return cli.Exit(cli.ExitUsage, err)
 	}
 	return err
+}
+
+func (s *saver) recordSaved(files savedir.Files) error {
+	return s.job.disk.do(0, func() error { return s.dir.RecordSaved(files) })
 }
 
 // open reads the checkpoint. With --restore any, it falls back to an incomplete read.
@@ -190,14 +197,14 @@ func (s *saver) stop() {
 
 func (s *saver) close() {
 	if s != nil {
-		s.dir.Close()
+		s.job.disk.close(s.dir.Close)
 	}
 }
 
-// save saves the directory if it has changed. It returns a savedir error or a *putError.
+// save saves the directory if it has changed. It returns a savedir error, errDiskHung or a *putError.
 func (s *saver) save(ctx context.Context) error {
-	state, err := s.dir.List()
-	if err != nil {
+	var state savedir.Listing
+	if err := s.job.disk.do(0, func() (err error) { state, err = s.dir.List(); return err }); err != nil {
 		return err
 	}
 	now := s.clock.Now()
@@ -211,8 +218,9 @@ func (s *saver) save(ctx context.Context) error {
 	if now.Sub(s.seenAt) >= saveInterval {
 		settled = s.seen
 	}
-	files, read, err := s.dir.Read(settled)
-	if err != nil {
+	var files savedir.Files
+	var read savedir.Listing
+	if err := s.job.disk.do(0, func() (err error) { files, read, err = s.dir.Read(settled); return err }); err != nil {
 		return err
 	}
 	data, err := files.Encode()
@@ -224,7 +232,7 @@ func (s *saver) save(ctx context.Context) error {
 			s.saved = nil // the write may have reached a node
 			return &putError{err}
 		}
-		_ = s.dir.RecordSaved(files) // on failure, the next restore just keeps extra backups
+		_ = s.recordSaved(files) // on failure, the next restore just keeps extra backups
 		s.reportSites()
 		s.reportArbiter()
 	}

@@ -48,6 +48,7 @@ func serve(args []string) int {
 	w := &process{reports: reports, child: make(chan os.Signal, 1)}
 	signal.Notify(w.child, unix.SIGCHLD)
 	catchSignals()
+	reserveThreads(1)
 	if err := w.start(requests, limits, args[7], args[8:]); err != nil {
 		w.witness.stop()
 		return w.reportFailure(err)

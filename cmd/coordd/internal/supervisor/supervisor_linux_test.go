@@ -450,6 +450,30 @@ func TestLeftoverProcessesGetTermThenKill(t *testing.T) {
 	x.waitGone()
 }
 
+func TestCommandIsKilledWithoutFileDescriptors(t *testing.T) {
+	t.Parallel()
+	x := wrap(t, nil, "sh", "-c", "sleep 300 & echo ready; wait")
+	x.ready()
+	if err := unix.Prlimit(x.supervisor(), unix.RLIMIT_NOFILE, &unix.Rlimit{Cur: 3, Max: 3}, nil); err != nil {
+		t.Fatal(err)
+	}
+	unix.Kill(x.cmd.Process.Pid, unix.SIGKILL)
+	x.waitGone()
+}
+
+// The command may use up the limit on processes, and the runtime crashes if it then needs a thread.
+func TestThreadsExistBeforeTheCommandStarts(t *testing.T) {
+	t.Parallel()
+	x := wrap(t, nil, "sh", "-c", "echo ready; exec sleep 300")
+	x.ready()
+	for _, pid := range []int{x.cmd.Process.Pid, x.supervisor()} {
+		// Besides the reserve, there are the main thread and the runtime's monitor and signal threads.
+		if threads, err := os.ReadDir(fmt.Sprintf("/proc/%d/task", pid)); len(threads) < blockedThreads+4 {
+			t.Errorf("process %d has %d threads (%v), want at least %d", pid, len(threads), err, blockedThreads+4)
+		}
+	}
+}
+
 // The wrapper keeps running but stops renewing.
 func TestCommandEndsBeforeLeaseExpires(t *testing.T) {
 	t.Parallel()

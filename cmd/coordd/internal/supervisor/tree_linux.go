@@ -91,8 +91,8 @@ func (t *tree) signalChildren(pids map[int]bool, sig syscall.Signal) {
 func (t *tree) kill() {
 	var before map[int]bool
 	for empty := 0; empty < 3 && !t.reap(); {
+		t.killGroup()
 		pids := children(os.Getpid())
-		t.killGroup(pids)
 		t.signalChildren(pids, unix.SIGKILL)
 		if maps.Equal(pids, before) {
 			time.Sleep(time.Millisecond) // still exiting, or in uninterruptible sleep
@@ -107,13 +107,12 @@ func (t *tree) kill() {
 }
 
 // killGroup kills the command's process group atomically, so forks cannot outrun it. An unreaped
-// child in the group proves that the group ID has not been reused.
-func (t *tree) killGroup(pids map[int]bool) {
-	for pid := range pids {
-		if g, err := unix.Getpgid(pid); err == nil && g == t.command && t.command != 0 {
-			unix.Kill(-t.command, unix.SIGKILL)
-			return
-		}
+// child in the group proves that the group ID has not been reused. Unlike a search of /proc, this
+// needs no free file descriptor.
+func (t *tree) killGroup() {
+	const peek = unix.WEXITED | unix.WNOHANG | unix.WNOWAIT | unix.WALL
+	if t.command != 0 && unix.Waitid(unix.P_PGID, t.command, new(unix.Siginfo), peek, nil) == nil {
+		unix.Kill(-t.command, unix.SIGKILL)
 	}
 }
 
