@@ -2,11 +2,14 @@ package transport
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"time"
 
 	"google.golang.org/grpc/connectivity"
+
+	"github.com/coordd/coordd/leases"
 )
 
 const (
@@ -76,10 +79,14 @@ func (c *Conn) isAdvertised(addr string) bool {
 // verifyUnknown checks the cluster before a call is sent to an advertised address, or to any address until the
 // pinned cluster has responded. Another cluster could give the call a domain, or end the search with its own limits.
 func (c *Conn) verifyUnknown(ctx context.Context, l *link) error {
-	if !c.isAdvertised(l.addr) && c.reached.Load() || c.pinnedCluster() == nil {
+	advertised := c.isAdvertised(l.addr)
+	if !advertised && c.reached.Load() || c.pinnedCluster() == nil {
 		return nil
 	}
-	return c.verifyCluster(ctx, l)
+	if err := c.verifyCluster(ctx, l); advertised || errors.Is(err, leases.ErrWrongCluster) {
+		return err
+	}
+	return nil // a member without a cluster can still explain why, and the call's response is verified too
 }
 
 // discovered returns the standby if it is a twin, and the members' addresses that are not configured. Behind a

@@ -9,6 +9,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"slices"
 	"sync"
@@ -86,7 +87,11 @@ func (t *TLS) Status() CertificateStatus {
 	first := t.pair.expiring
 	// Short-lived certificates are usually renewed when a third of their lifetime remains.
 	expiring := time.Until(first.NotAfter) < min(7*24*time.Hour, first.NotAfter.Sub(first.NotBefore)/4)
-	return CertificateStatus{t.pair.loaded.Leaf, first.NotAfter, expiring, err, t.pair.readErr}
+	status := CertificateStatus{t.pair.loaded.Leaf, first.NotAfter, expiring, err, t.pair.readErr}
+	if t.pair.hung {
+		status.ReloadErr = fmt.Errorf("certificate file %s: its file system does not respond", t.pair.certFile)
+	}
+	return status
 }
 
 // commonName returns the name by which a policy knows the certificate from LoadTLS, or "".
@@ -126,7 +131,7 @@ func LoadTokenTLS(tokenFile, caFile string) (*TLS, error) {
 		return nil, err
 	}
 	file := &rotatingToken{file: tokenFile}
-	if _, err := file.current(); err != nil {
+	if err := file.load(); err != nil {
 		return nil, err
 	}
 	return &TLS{Client: &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: pool}, Token: file.current}, nil
@@ -149,6 +154,9 @@ func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 		return nil, err
 	}
 	pair := &keyPair{certFile: certFile, keyFile: keyFile, roots: pool}
+	if pair.reload(); pair.loaded == nil {
+		return nil, pair.readErr
+	}
 	if _, err := pair.current(); err != nil {
 		return nil, err
 	}
@@ -223,17 +231,23 @@ func checkValidity(cert *x509.Certificate) error {
 	return nil
 }
 
+// hungAfter is how long a check of the files may take before the status reports it.
+const hungAfter = 5 * time.Second
+
 // keyPair is a certificate and key that are reloaded when their files change.
 type keyPair struct {
 	certFile, keyFile string
 	roots             *x509.CertPool
 
+	reloader reloader
+	read     [2]os.FileInfo // the files at the last load attempt, or nil if missing; only reload uses it
+	retryAt  time.Time      // when to try the same files again, or zero; only reload uses it
+
 	mu       sync.Mutex // guards the fields below
 	loaded   *tls.Certificate
 	expiring *x509.Certificate // the first in the chain of loaded to expire
-	read     [2]os.FileInfo    // the files at the last load attempt; nil if missing
-	readErr  error             // the result of that attempt
-	retryAt  time.Time         // when their certificate becomes valid, if that was in the future
+	readErr  error             // the result of the last load attempt
+	hung     bool              // the files have not responded for hungAfter
 	trusted  bool              // a loaded certificate has had a chain to roots
 
 	memberHost *string // nil for a client; see CheckMember
@@ -242,17 +256,10 @@ type keyPair struct {
 // current returns the files' certificate, or the last good one. If that or one of its CAs has
 // expired, it also returns an error.
 func (k *keyPair) current() (*tls.Certificate, error) {
+	running := k.reloader.run(k.reload)
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	now := [2]os.FileInfo{stat(k.certFile), stat(k.keyFile)}
-	if !unchanged(k.read[0], now[0]) || !unchanged(k.read[1], now[1]) || k.loaded == nil ||
-		!k.retryAt.IsZero() && time.Now().After(k.retryAt) {
-		k.read, k.retryAt = now, time.Time{}
-		k.readErr = k.load()
-	}
-	if k.loaded == nil {
-		return nil, k.readErr
-	}
+	k.hung = running > hungAfter
 	if err := cmp.Or(checkValidity(k.loaded.Leaf), checkValidity(k.expiring)); err != nil {
 		if k.readErr != nil {
 			return k.loaded, fmt.Errorf("certificate file %s: %w, and reloading failed: %w", k.certFile, err, k.readErr)
@@ -262,13 +269,28 @@ func (k *keyPair) current() (*tls.Certificate, error) {
 	return k.loaded, nil
 }
 
-// load reads the files. It keeps the previous certificate if peers would reject theirs, because open connections
-// would hide that until the next failover. The caller must hold mu.
-func (k *keyPair) load() error {
-	cert, err := readKeyPair(k.certFile, k.keyFile)
-	if err != nil {
-		return err
+// reload reads the files if they have changed. It is not safe for concurrent use with itself.
+func (k *keyPair) reload() {
+	now := [2]os.FileInfo{stat(k.certFile), stat(k.keyFile)}
+	if k.loaded != nil && unchanged(k.read[0], now[0]) && unchanged(k.read[1], now[1]) &&
+		(k.retryAt.IsZero() || time.Now().Before(k.retryAt)) {
+		return
 	}
+	k.read, k.retryAt = now, time.Time{}
+	cert, err := readKeyPair(k.certFile, k.keyFile)
+	if _, unreadable := errors.AsType[*fs.PathError](err); unreadable {
+		k.retryAt = time.Now().Add(time.Second)
+	}
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.readErr = err; err == nil {
+		k.readErr = k.replace(cert)
+	}
+}
+
+// replace keeps the previous certificate if peers would reject cert, because open connections would hide that
+// until the next failover. The caller must hold mu.
+func (k *keyPair) replace(cert *tls.Certificate) (err error) {
 	expiring, chainErr := firstToExpire(cert, k.roots)
 	if k.loaded != nil {
 		if time.Now().Before(cert.Leaf.NotBefore) {

@@ -10,7 +10,9 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -300,6 +302,58 @@ func TestCertificatesAreReloaded(t *testing.T) {
 	if got := subject(); got != "a longer name" {
 		t.Errorf("with no file: got %q, want the last good one", got)
 	}
+}
+
+// A read of a named pipe hangs like one of a lost network mount.
+func TestHungCredentialFilesDelayNoCall(t *testing.T) {
+	ca := newTestCA(t)
+	certFile, keyFile := ca.issue("n1")
+	tokenFile := filepath.Join(t.TempDir(), "token")
+	writeErr := os.WriteFile(tokenFile, []byte("a.b.c"), 0o600)
+	withCert, certErr := transport.LoadTLS(certFile, keyFile, ca.caFile)
+	withToken, tokenErr := transport.LoadTokenTLS(tokenFile, ca.caFile)
+	if err := errors.Join(writeErr, certErr, tokenErr); err != nil {
+		t.Fatal(err)
+	}
+	for _, file := range []string{certFile, tokenFile} {
+		if err := errors.Join(os.Remove(file), syscall.Mkfifo(file, 0o600)); err != nil {
+			t.Fatal(err)
+		}
+		pipe, err := os.OpenFile(file, os.O_RDWR, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer pipe.Close()
+	}
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		for range 1000 { // only the first calls wait
+			cert, certErr := withCert.Client.GetClientCertificate(nil)
+			token, tokenErr := withToken.Token()
+			if cert == nil || token != "a.b.c" || certErr != nil || tokenErr != nil {
+				t.Errorf("got %q, %v and %v, want the last credentials", token, certErr, tokenErr)
+				return
+			}
+		}
+	}()
+	within(t, "the calls", done)
+}
+
+func TestUnreadableCertificateIsTriedAgain(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		ca := newTestCA(t)
+		certFile, keyFile := ca.issue("n1")
+		loaded, err := transport.LoadTLS(certFile, keyFile, ca.caFile)
+		if err = errors.Join(err, os.Remove(keyFile), os.Mkdir(keyFile, 0o700)); err != nil {
+			t.Fatal(err)
+		}
+		first := loaded.Status().ReloadErr
+		time.Sleep(2 * time.Second)
+		if again := loaded.Status().ReloadErr; first == nil || again == first {
+			t.Errorf("got %v and then %v, want the errors of two reads", first, again)
+		}
+	})
 }
 
 func TestMemberKeepsItsCertificateIfPeersWouldRejectTheNewOne(t *testing.T) {

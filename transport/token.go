@@ -22,38 +22,48 @@ const (
 type rotatingToken struct {
 	file string
 
+	reloader reloader
+	read     os.FileInfo // the file when token was read; only load uses it
+
 	mu      sync.Mutex // guards the fields below
 	token   string
-	read    os.FileInfo // the file when token was read
-	checked time.Time   // when the file was last compared with read
+	checked time.Time // when a check of the file last began
 }
 
 var validToken = regexp.MustCompile(`^[\w-]+\.[\w-]+\.[\w-]*$`)
 
+// current returns the file's token, or the last good one. load must have succeeded once.
 func (r *rotatingToken) current() (string, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.token != "" && time.Since(r.checked) < tokenReuse {
-		return r.token, nil
+	if began := time.Now(); began.Sub(r.checked) >= tokenReuse {
+		r.mu.Unlock()
+		r.reloader.run(func() { _ = r.load() }) // it fails while the file is being replaced
+		r.mu.Lock()
+		r.checked = began
 	}
-	r.checked = time.Now()
+	return r.token, nil
+}
+
+// load reads the file if it has changed. It is not safe for concurrent use with itself.
+func (r *rotatingToken) load() error {
 	now := stat(r.file)
-	if r.token != "" && unchanged(r.read, now) {
-		return r.token, nil
+	if r.read != nil && unchanged(r.read, now) {
+		return nil
 	}
 	data, err := os.ReadFile(r.file)
 	switch token := strings.TrimSpace(string(data)); {
 	case validToken.MatchString(token):
+		r.mu.Lock()
+		defer r.mu.Unlock()
 		r.token, r.read = token, now
-	case r.token != "": // the file is being replaced
+		return nil
 	case strings.Contains(r.file, ".eyJ"): // the start of a JWT's payload, which must stay out of logs
-		return "", errors.New("the token file's name is itself a token: write it to a file and pass that file's name")
+		return errors.New("the token file's name is itself a token: write it to a file and pass that file's name")
 	case err != nil:
-		return "", fmt.Errorf("token: %w", err)
-	default:
-		return "", fmt.Errorf("token file %s does not contain a JWT", r.file)
+		return fmt.Errorf("token: %w", err)
 	}
-	return r.token, nil
+	return fmt.Errorf("token file %s does not contain a JWT", r.file)
 }
 
 // bearerToken implements credentials.PerRPCCredentials.

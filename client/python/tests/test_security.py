@@ -2,6 +2,7 @@ import base64
 import contextlib
 import http.server
 import json
+import os
 import shutil
 import ssl
 import threading
@@ -164,11 +165,27 @@ def test_lease_survives_a_late_token(
         file.write_text("")  # in the middle of a rotation
         use(client, "jobs/rotating")
         file.write_text(member.issuer.token(-600))
+        assert client._transport._credentials
+        client._transport._credentials.refresh()
         advance(30)
         eventually(lambda: "expired" in str(lease._renew_error))
         threading.Timer(0.3, file.write_text, [member.issuer.token(600)]).start()
         use(client, "jobs/late")
         eventually(lambda: lease.remaining() > 70)
+
+
+def test_run_survives_a_hung_token_file(member: Member, tmp_path: Path, advance: Callable[[float], None]) -> None:
+    file = tmp_path / "token"
+    file.write_text(member.issuer.token(600))
+    client = member.client(token=file)
+    with client.lease("jobs/hung", ttl=100) as lease:
+        file.unlink()
+        os.mkfifo(file)
+        with open(file, "r+b", buffering=0):  # a read now hangs, like one of a lost network mount
+            advance(30)
+            eventually(lambda: lease.remaining() > 70)
+            use(client, "jobs/other")
+            file.unlink()
 
 
 def test_token_is_never_sent_in_plaintext(member: Member, tmp_path: Path) -> None:

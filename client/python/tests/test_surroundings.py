@@ -1,5 +1,6 @@
 """Renewal while the process, its network or its first member is in trouble."""
 
+import errno
 import json
 import math
 import socket
@@ -295,6 +296,18 @@ def test_closed_connection_is_replaced_at_the_same_member(cluster: Cluster, monk
     assert opened == [str(transport._configured[0])] * 2
 
 
+def test_result_is_recorded_without_a_free_descriptor(client: coordd.Client, name: str) -> None:
+    def refuse(*_: object) -> socket.socket:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    def work(run: coordd.ActiveRun) -> None:
+        patch.setattr(socket, "create_connection", refuse)
+        run.lease.checkpoint().put(b"done")
+
+    with client.lease(name) as lease, pytest.MonkeyPatch.context() as patch:
+        assert lease.run_once("key", work).outcome == "completed"
+
+
 def test_ignores_members_of_another_cluster(proxy: Proxy, name: str) -> None:
     def other(body: Json, forward: Callable[[], Reply]) -> Reply:
         return 200, {"cluster": forward()[1]["cluster"] | {"cluster": "other"}}
@@ -323,6 +336,11 @@ def test_stays_with_one_cluster(cluster: Cluster, proxy: Proxy, name: str, monke
             coordd.Client(other, timeout=0.5).run(name, ran.append, key="key")
     with pytest.raises(coordd.Unavailable, match="too old"):  # the proxy drops all headers
         coordd.Client(proxy.url, timeout=0.5).run(f"{name}-2", ran.append, key="key")
+    chosen = coordd.Client(proxy.url)._transport
+    with client.lease(name) as lease:  # a holder keeps its lease at such a member
+        monkeypatch.setattr(lease, "_transport", chosen)
+        lease._renew(PATIENCE, lease.check)
+        assert proxy.sent("renew")
     assert len(ran) == 1
     for invalid in "staging", "":
         with pytest.raises(ValueError, match="cluster_id"):

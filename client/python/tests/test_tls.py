@@ -143,6 +143,7 @@ def test_ticket_is_replaced_once_responses_stop_repeating_it(
     context = credentials.context()
     for clock[0], received, want in [(0, "a", "a"), (5, "a", "a"), (5.5, "b", "a"), (7, "b", "b"), (9, "c", "c")]:
         credentials.use_ticket("coordd-ticket/" + received * 40)
+        credentials.refresh()  # as before each new connection
         hello = ssl.MemoryBIO()
         with pytest.raises(ssl.SSLWantReadError):
             credentials.for_handshake(context).wrap_bio(ssl.MemoryBIO(), hello).do_handshake()

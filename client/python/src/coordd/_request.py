@@ -1,6 +1,7 @@
 """One HTTP request to one member."""
 
 import contextlib
+import errno
 import http.client
 import json
 import os
@@ -37,13 +38,11 @@ class ClusterPin:
 
     def __init__(self, cluster: str = "") -> None:
         self.headers = {CLUSTER_HEADER: cluster} if cluster else {}
-        self._is_chosen = bool(cluster)
+        self.is_chosen = bool(cluster)
 
     def accept(self, cluster: str) -> bool:
-        """Pin cluster unless one is pinned, and report whether they match."""
-        if not cluster:  # an older member, which ignores the header
-            return not self._is_chosen
-        return self.headers.setdefault(CLUSTER_HEADER, cluster) == cluster  # atomic without a lock
+        """Pin cluster unless one is pinned, and report whether they match. Older members name none."""
+        return not cluster or self.headers.setdefault(CLUSTER_HEADER, cluster) == cluster  # atomic without a lock
 
 
 class Member:
@@ -153,7 +152,7 @@ class Request:
         self._may_connect = may_connect
         self.member, self._credentials, self._idle = member, credentials, idle
         self.sent = now()
-        self.connected = self.tls_failed = self.too_busy = False
+        self.connected = self.tls_failed = self.too_busy = self.no_descriptor = False
         self.connection: Connection | None = None  # the latest that it used
         self._socket: socket.socket | None = None
         self._canceled = False
@@ -202,6 +201,7 @@ class Request:
             if isinstance(err, ssl.SSLError) and getattr(err, "reason", "") == "TLSV1_ALERT_USER_CANCELLED":
                 self.too_busy = True
                 return Unavailable(f"{self.member.describe()} is too busy for new clients", "EXHAUSTED")
+            self.no_descriptor = isinstance(err, OSError) and err.errno in (errno.EMFILE, errno.ENFILE)
             closed = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
             self.tls_failed = isinstance(err, ssl.SSLError) and not isinstance(err, closed)
             return Unavailable(f"{self.member.describe()}: {str(err) or repr(err)}")
@@ -222,6 +222,8 @@ class Request:
             return Unavailable(f"{self.member.describe()}: HTTP {status}: {text[:200].decode(errors='replace')!r}")
 
     def _exchange(self, path: str, body: bytes | None, timeout: float, wait: bool) -> tuple[int, bytes]:
+        if self._credentials and not self._begun:  # exchange_quickly has no thread that could wait for a file
+            self._credentials.refresh()
         context = self._credentials.context() if self._credentials else None
         if conn := self._begun or self._take_idle(context):
             self.connected = True

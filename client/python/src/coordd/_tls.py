@@ -8,6 +8,7 @@ import re
 import socket
 import ssl
 import threading
+import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
@@ -17,6 +18,7 @@ from ._threads import now
 PEM_CERTIFICATE = re.compile(rb"^-----BEGIN CERTIFICATE-----(.*?)^-----END CERTIFICATE-----", re.M | re.S)
 EXTENDED_KEY_USAGE, SERVER_AUTH = bytes.fromhex("551d25"), bytes.fromhex("2b06010505070301")  # OIDs
 TICKET = re.compile(r"coordd-ticket/[0-9a-f]{40}")
+REFRESH_WAIT = 0.1
 KEEP_TICKET = 1.0  # seconds after a response had it
 NO_TICKET = "coordd-new"  # in its place, it lets a busy member refuse a client that holds no lease
 # The second protocol asks a member to send QUEUED_ALERT while the handshake waits (internal/mux/throttle.go).
@@ -25,7 +27,10 @@ JWT = re.compile(rb"[\w-]+\.[\w-]+\.[\w-]*")
 
 
 class Credentials:
-    """TLS files. It follows their rotation, and keeps what it had while they are unusable."""
+    """TLS files. It follows their rotation, and keeps what it had while they are unusable.
+
+    Only refresh reads them, so that a file system that hangs stops no more than one request.
+    """
 
     def __init__(self, ca: str, cert: str, key: str, token_file: str) -> None:
         if token_file and (cert or key):
@@ -42,12 +47,31 @@ class Credentials:
         self._copy: tuple[ssl.SSLContext, ssl.SSLContext] | None = self._loaded[1], self._load_context("")
         self._copy[1].set_alpn_protocols(["http/1.1", NO_TICKET])
         self._headers = self._load_headers()
+        self._next_ticket = ""  # for refresh to load
+        self._reader = 0, 0.0  # during a refresh, the ID of the process and when it began
+
+    def refresh(self) -> None:
+        """Load what has changed. If another thread is doing that, wait for it for up to REFRESH_WAIT."""
+        while (reader := self._reader)[0] == os.getpid():
+            if now() > reader[1] + REFRESH_WAIT:
+                return
+            time.sleep(0.002)
+        self._reader = os.getpid(), now()
+        try:
+            with contextlib.suppress(OSError, ValueError):
+                if (versions := self._versions()) != self._loaded[0]:
+                    self._loaded = versions, self._load_context(self._ticket)
+                if ticket := self._next_ticket:
+                    # It needs a copy, because OpenSSL would free the last ticket while other threads read it.
+                    self._copy = self._loaded[1], self._load_context(ticket)
+                    self._ticket, self._next_ticket = ticket, ""
+            with contextlib.suppress(OSError, ValueError):
+                self._headers = self._load_headers()
+        finally:
+            self._reader = 0, 0.0
 
     def context(self) -> ssl.SSLContext:
-        """Return the same context until the certificate or key changes."""
-        with contextlib.suppress(OSError, ValueError):
-            if (versions := self._versions()) != self._loaded[0]:
-                self._loaded = versions, self._load_context(self._ticket)
+        """Return the same context until a refresh finds another certificate or key."""
         return self._loaded[1]
 
     def for_handshake(self, context: ssl.SSLContext) -> ssl.SSLContext:
@@ -69,18 +93,13 @@ class Credentials:
                     self._ticket, self._ticket_seen = ticket, now()
                 self._copy = None
             elif ticket == self._ticket:
-                self._ticket_seen = now()
+                self._ticket_seen, self._next_ticket = now(), ""
             elif now() - self._ticket_seen > KEEP_TICKET and TICKET.fullmatch(ticket):
-                self._ticket_seen = now()
-                # It needs a copy, because OpenSSL would free the last ticket while other threads read it.
-                with contextlib.suppress(OSError, ValueError):
-                    self._copy, self._ticket = (self._loaded[1], self._load_context(ticket)), ticket
+                self._ticket_seen, self._next_ticket = now(), ticket
         finally:
             self._ticket_lock.release()
 
     def headers(self) -> dict[str, str]:
-        with contextlib.suppress(OSError, ValueError):
-            self._headers = self._load_headers()
         return self._headers
 
     def _versions(self) -> list[tuple[int, int, int]]:

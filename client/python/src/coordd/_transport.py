@@ -142,6 +142,7 @@ class Transport:
         check: Callable[[], object] = lambda: None,
         final: Callable[[Error], bool] = lambda _: False,
         idle: list[Connection] | None = None,
+        spare: list[Connection] | None = None,
         standby: Standby | None = None,
         patient_until: float | None = None,
         urgent_from: float = math.inf,
@@ -155,6 +156,7 @@ class Transport:
         wins. check is called before each request and after each tick, and may raise to end the call.
         final selects transient errors that are raised instead of retried. A slow call logs that it
         is "waiting to" its purpose, if it has one. idle keeps a connection for the next call.
+        spare takes its place if the process has no free file descriptor.
 
         All holders retry at once after a failure, and their handshakes could outlast the leases. So
         renewals set patient_until. They stay with a slow member until then, and start no discovery.
@@ -223,9 +225,8 @@ class Transport:
                     request, result = results.get(timeout=max(0, wait))
                 except queue.Empty:
                     continue
-                if is_served(path, result) and request.connection and not self._pin.accept(request.connection.cluster):
-                    cause = "belongs to another cluster" if request.connection.cluster else "is too old for cluster_id"
-                    result = Unavailable(f"{request.member.describe()} {cause}", "WRONG_CLUSTER")
+                if request.connection and is_served(path, result):
+                    result = self._verify_cluster(path, request.connection) or result
                 if standby and request is at_standby:
                     at_standby = None
                     if isinstance(result, Error) and not concerns_lease(result, final):
@@ -248,6 +249,8 @@ class Transport:
                     self._preferred = self._after(request.member) if denied else request.member
                     self._has_worked |= isinstance(result, (Held, LeaseLost))
                     raise result
+                if request.no_descriptor and idle is None:
+                    idle = spare
                 if request.tls_failed and not self._has_worked:
                     tls_failures.add(request.member)
                     if tls_failures.issuperset(self._configured):
@@ -294,6 +297,17 @@ class Transport:
             threading.Thread(target=send, args=(self.timeout, True), name="coordd", daemon=True).start()
         except RuntimeError:  # the process cannot have more threads
             send(SLOW_RESPONSE, False)
+
+    def _verify_cluster(self, path: str, conn: Connection) -> Error | None:
+        """Pin the cluster that has served a request, or return why its response does not count."""
+        if not self._pin.accept(conn.cluster):
+            error = Unavailable(f"{conn.member.describe()} belongs to another cluster", "WRONG_CLUSTER")
+        elif self._pin.is_chosen and not conn.cluster and path == "/v1/acquire":  # other calls show their grant
+            error = Unavailable(f"{conn.member.describe()} is too old for cluster_id; upgrade it", "UNAVAILABLE")
+        else:
+            return None
+        conn.skip_once = not conn.member.listed
+        return error
 
     def _after(self, member: Member) -> Member:
         members = self._configured + self._discovered

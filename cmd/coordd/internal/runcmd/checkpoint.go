@@ -113,6 +113,7 @@ func (j *job) openSaver(ctx context.Context, c *client.Client, lease *client.Lea
 	if err != nil {
 		return nil, err
 	}
+	dir.OnProgress(j.disk.progress)
 	s := &saver{job: j, dir: dir, clock: clock.System()}
 	if err = s.lock(ctx); err == nil {
 		err = s.restore(ctx, c, lease.Token(), lease.Proof())

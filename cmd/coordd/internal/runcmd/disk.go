@@ -1,20 +1,22 @@
 package runcmd
 
 import (
+	"sync/atomic"
 	"time"
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 )
 
-// diskTimeout limits an operation on --checkpoint-dir. If the file system hangs, the lease would otherwise be held
+// diskTimeout limits each step of an operation on --checkpoint-dir. If the file system hangs, the lease would otherwise be held
 // forever, and the result never be recorded.
 const diskTimeout = 15 * time.Second
 
 // diskCalls runs file operations one at a time, and stops waiting for one that hangs. It is not safe for concurrent
 // use. Its errors match leases.ErrUnavailable.
 type diskCalls struct {
-	hung <-chan struct{} // closed when the operation that timed out has returned; nil if there is none
+	progressed atomic.Bool     // set by the operation
+	hung       <-chan struct{} // closed when the operation that timed out has returned; nil if there is none
 }
 
 var errDiskHung = errs.Errorf(leases.ErrUnavailable, "the file system does not respond; check its disk or mount")
@@ -33,8 +35,11 @@ func (d *diskCalls) check() error {
 	}
 }
 
-// do calls op, and waits for up to diskTimeout plus extra. If it fails, op may still be running, so the caller must
-// not read what op writes.
+// progress restarts the timeout of the operation that calls it.
+func (d *diskCalls) progress() { d.progressed.Store(true) }
+
+// do calls op, and waits until it has made no progress for diskTimeout plus extra. If it fails, op may still be
+// running, so the caller must not read what op writes.
 func (d *diskCalls) do(extra time.Duration, op func() error) error {
 	if err := d.check(); err != nil {
 		return err
@@ -45,13 +50,18 @@ func (d *diskCalls) do(extra time.Duration, op func() error) error {
 		defer close(done)
 		err = op()
 	}()
-	select {
-	case <-done:
-		return err
-	case <-time.After(diskTimeout + extra):
-		d.hung = done
-		return errDiskHung
+	for idle := time.Duration(0); idle < diskTimeout+extra; { // in seconds, so that a suspension counts as one
+		select {
+		case <-done:
+			return err
+		case <-time.After(time.Second):
+		}
+		if idle += time.Second; d.progressed.Swap(false) {
+			idle = 0
+		}
 	}
+	d.hung = done
+	return errDiskHung
 }
 
 // close calls release once no operation is running. It does not wait for one that hangs.

@@ -43,7 +43,8 @@ type job struct {
 	name    string
 	argv    []string
 	stderr  io.Writer
-	path    string // the command's executable
+	path    string   // the command's executable
+	connEnv []string // see cli.ClientFlags.Env
 	signals chan os.Signal
 	disk    diskCalls // a saver uses it while there is one
 	attempt runs.Run  // with --once
@@ -83,6 +84,7 @@ type term struct {
 
 // run checks the command, connects and calls loop.
 func (j *job) run(ctx context.Context, loop func(context.Context, *client.Client) error) (err error) {
+	supervisor.ReserveThreads() // a process limit that is too low must not cost an attempt
 	j.path, err = lookPath(j.argv[0])
 	if err != nil {
 		return err
@@ -99,6 +101,7 @@ func (j *job) run(ctx context.Context, loop func(context.Context, *client.Client
 	}
 	defer conn.Close()
 	j.checkAddrs = conn.CheckAddrs
+	j.connEnv = j.conn.Env() // it reads the working directory, which must not hang under the lease
 	c := client.New(conn, client.WithOwner(j.owner()))
 	defer j.closeClient(ctx, c)
 	return loop(ctx, c)
@@ -283,7 +286,7 @@ func (j *job) queue(ctx context.Context, c *client.Client) (*client.Lease, error
 	}))
 }
 
-// connect waits for a serving node before the first acquire, checks the addresses and warns about a short TTL.
+// connect waits for a serving node before the first acquire.
 func (j *job) connect(ctx context.Context, c *client.Client) error {
 	if j.connected {
 		return nil
@@ -298,6 +301,11 @@ func (j *job) connect(ctx context.Context, c *client.Client) error {
 	if err != nil {
 		return err
 	}
+	return j.checkCluster(ctx, info)
+}
+
+// checkCluster follows the first response. It checks the addresses, and warns about a short TTL.
+func (j *job) checkCluster(ctx context.Context, info leases.Info) error {
 	if j.checkAddrs != nil {
 		if err := j.checkAddrs(ctx); err != nil {
 			return errs.Advise(err, cli.OneClusterAdvice)
@@ -325,7 +333,7 @@ func (j *job) execute(
 	}
 	tree, err := supervisor.Start(supervisor.Command{
 		Path: j.path, Args: j.argv,
-		Env: append(slices.Concat(os.Environ(), j.conn.Env(), j.onceEnv()),
+		Env: append(slices.Concat(os.Environ(), j.connEnv, j.onceEnv()),
 			"COORDD_LEASE="+j.name,
 			"COORDD_SITE="+j.site,
 			"COORDD_FENCING_TOKEN="+lease.Token().String(),

@@ -110,7 +110,7 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 			return err
 		}
 	}
-	err = s.job.disk.do(time.Duration(len(files))*time.Second, func() error { // it syncs each file
+	err = s.job.disk.do(0, func() error {
 		kept, err := s.dir.Restore(ctx, files, token.String())
 		if kept != "" {
 			s.job.warnf("run %s: moved unsaved files from %s to %s", s.job.name, s.job.dir.path, kept)
@@ -310,8 +310,8 @@ func (s *saver) saveFinal(ctx context.Context) error {
 		if lastErr == nil || err == nil || ctx.Err() == nil { // ignore a canceled try
 			lastErr = err
 		}
-		if problem := problemOf(err); problem == problemNone || problem == problemInvalid ||
-			problem == problemUnconfirmed && !cli.Retryable(err) || !cli.Sleep(ctx, saveInterval) {
+		if transient := problemOf(err) == problemChanging || cli.Retryable(err); !transient ||
+			!cli.Sleep(ctx, saveInterval) {
 			return lastErr
 		}
 	}

@@ -54,7 +54,7 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 	j.waitEnd = time.Now().Add(time.Duration(j.wait))
 	limited, cancel := j.withWait(ctx)
 	defer cancel()
-	if err := j.connectEarly(limited, c, cli.ProbeInterval); err != nil {
+	if err := j.connectEarly(limited, c, min(cli.ProbeInterval, j.conn.Timeout/2)); err != nil {
 		return err
 	}
 	var listed runs.Job
@@ -75,9 +75,19 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 // connectEarly tries to open the first session, so that wrong addresses are found before a schedule is recorded.
 // It returns an error only for a signal or a wrong flag, and leaves other failures to the next call.
 func (j *job) connectEarly(ctx context.Context, c *client.Client, timeout time.Duration) error {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	switch sig, err := j.interruptible(ctx, func(ctx context.Context) error { return j.connect(ctx, c) }); {
+	if j.connected {
+		return nil
+	}
+	sig, err := j.interruptible(ctx, func(ctx context.Context) error {
+		limited, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		info, err := c.Info(limited)
+		if err != nil {
+			return err
+		}
+		return j.checkCluster(ctx, info)
+	})
+	switch {
 	case sig != 0:
 		return j.interruptedBeforeStart(sig)
 	case cli.ExitCode(err) == cli.ExitUsage:

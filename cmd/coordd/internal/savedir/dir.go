@@ -96,6 +96,9 @@ func Check(path string) error {
 	return err
 }
 
+// OnProgress makes each later operation call f after each of its steps, such as writing a file.
+func (d *Dir) OnProgress(f func()) { d.step = func(string) error { f(); return nil } }
+
 // Close closes the directory and releases its lock.
 func (d *Dir) Close() error { return errors.Join(d.self.Close(), d.root.Close()) }
 

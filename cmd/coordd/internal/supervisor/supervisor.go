@@ -110,9 +110,9 @@ type Tree struct {
 // Errors include ErrTooLate and *exec.Error.
 //
 // The calling process becomes a child subreaper. If the supervisor is killed, it reaps all of its
-// children, so it must not start others while the command runs. It uses at most two CPUs from then on.
+// children, so it must not start others while the command runs. Start calls ReserveThreads.
 func Start(c Command) (*Tree, error) {
-	reserveWrapperThreads()
+	ReserveThreads()
 	if newPlan(c.Limits, c.Deadline).tooLate(clock.System().Now()) {
 		return nil, ErrTooLate // the backstop would kill the supervisor before it could say so
 	}

@@ -8,8 +8,10 @@ import (
 // blockedThreads is how many goroutines may be in system calls at once.
 const blockedThreads = 6
 
-// reserveWrapperThreads runs once, because a second reservation may need a thread more than the first.
-var reserveWrapperThreads = sync.OnceFunc(func() { reserveThreads(2) })
+var reserved sync.Once // a second reservation may need a thread more than the first
+
+// ReserveThreads limits the wrapper to two CPUs, and creates the threads that it needs while a command runs.
+func ReserveThreads() { reserved.Do(func() { reserveThreads(2) }) }
 
 // reserveThreads makes this process use at most cpus CPUs, and creates the threads that it may then need. The
 // command may use up the limit on processes, and the runtime crashes if it cannot create a thread. It keeps idle ones.
