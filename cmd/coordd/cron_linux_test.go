@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -14,9 +15,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/tier"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
 
@@ -358,6 +361,16 @@ func TestAddressesOfTwoClustersDoNotRepeatAKey(t *testing.T) {
 	}
 	if got := run("--addr", both, "--cluster-id", id[1]); !strings.Contains(got.stdout, "COORDD_CLUSTER_ID="+id[1]) {
 		t.Errorf("got %+v, want a command that inherits the ID", got)
+	}
+	chosen, _ := leases.ParseID(id[1])
+	c, err := client.Dial([]string{other, right}, client.WithClusterID(chosen))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close(t.Context())
+	if _, ran, err := c.RunOnce(t.Context(), "job", "key", func(context.Context, runs.Run) error { return nil }); ran ||
+		err != nil {
+		t.Errorf("got %v, %v, want the key completed in the chosen cluster", ran, err)
 	}
 	if got := run("--addr", right); got.code != 0 || got.stdout != "" {
 		t.Errorf("got %+v, want the key completed in the chosen cluster", got)

@@ -302,7 +302,6 @@ def test_result_is_recorded_without_a_free_descriptor(client: coordd.Client, nam
 
     def work(run: coordd.ActiveRun) -> None:
         patch.setattr(socket, "create_connection", refuse)
-        run.lease.checkpoint().put(b"done")
 
     with client.lease(name) as lease, pytest.MonkeyPatch.context() as patch:
         assert lease.run_once("key", work).outcome == "completed"
@@ -339,8 +338,9 @@ def test_stays_with_one_cluster(cluster: Cluster, proxy: Proxy, name: str, monke
     chosen = coordd.Client(proxy.url)._transport
     with client.lease(name) as lease:  # a holder keeps its lease at such a member
         monkeypatch.setattr(lease, "_transport", chosen)
+        proxy.once("renew", lambda *_: error(409, "NOT_HELD"))  # as from another cluster
         lease._renew(PATIENCE, lease.check)
-        assert proxy.sent("renew")
+        assert len(proxy.sent("renew")) >= 2
     assert len(ran) == 1
     for invalid in "staging", "":
         with pytest.raises(ValueError, match="cluster_id"):

@@ -9,6 +9,7 @@ import ssl
 import subprocess
 import threading
 import traceback
+import types
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -133,6 +134,26 @@ def test_reconnection_presents_the_ticket(member: Member, valid: dict[str, Any])
         _request.Request(address, transport._credentials).send("/healthz", None, 0.1)
         with other.accept()[0] as conn:
             assert re.search(rb"coordd-ticket/[0-9a-f]{40}", conn.recv(1 << 16))
+
+
+def test_threads_share_a_slow_refresh(valid: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    credentials, reads = _tls.Credentials(valid["ca"], valid["cert"], valid["key"], ""), list[None]()
+    waiting = threading.Event()
+
+    def read() -> dict[str, str]:
+        reads.append(None)
+        if len(reads) == 1:
+            second.start()
+            waiting.wait(PATIENCE)
+        return {}
+
+    second = threading.Thread(target=credentials.refresh)
+    monkeypatch.setattr(_tls, "REFRESH_WAIT", PATIENCE)
+    monkeypatch.setattr(_tls, "time", types.SimpleNamespace(sleep=lambda _: waiting.set()))
+    monkeypatch.setattr(credentials, "_load_headers", read)
+    credentials.refresh()
+    second.join()
+    assert len(reads) == 1
 
 
 def test_ticket_is_replaced_once_responses_stop_repeating_it(

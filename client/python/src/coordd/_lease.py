@@ -240,7 +240,7 @@ class Lease:
                 timeout=timeout,
                 check=check,
                 final=final,
-                spare=None if uses_gevent() else self._idle,
+                spare=self._idle if after_expiry and not uses_gevent() else None,  # a result outranks renewals
                 redial_after=REDIAL_AFTER,
                 max_denials=math.inf if after_expiry else MAX_DENIED_DIALS,
             ).body

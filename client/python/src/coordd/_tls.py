@@ -52,10 +52,10 @@ class Credentials:
 
     def refresh(self) -> None:
         """Load what has changed. If another thread is doing that, wait for it for up to REFRESH_WAIT."""
-        while (reader := self._reader)[0] == os.getpid():
-            if now() > reader[1] + REFRESH_WAIT:
-                return
-            time.sleep(0.002)
+        if (reader := self._reader)[0] == os.getpid():
+            while self._reader is reader and now() < reader[1] + REFRESH_WAIT:
+                time.sleep(0.002)
+            return  # with a turn for each thread, slow files would limit the rate of requests
         self._reader = os.getpid(), now()
         try:
             with contextlib.suppress(OSError, ValueError):

@@ -35,6 +35,8 @@ MAX_REFUSED_BACKOFF = 30.0  # with less, refused clients would cost a member mor
 WARN_AFTER, WARN_EVERY = 2.0, 60.0
 DISCOVER_EVERY = 30.0
 MAX_DISCOVERED = 16
+# These succeed only in the cluster that granted the lease, so a member need not name it.
+HOLDER_PATHS = {"/v1/renew", "/v1/reclaim", "/v1/release", "/v1/run/start", "/v1/run/finish", "/v1/checkpoint/put"}
 
 discovering: dict[object, float] = {}  # for each thread of in_background, until when to wait for it
 
@@ -226,7 +228,7 @@ class Transport:
                 except queue.Empty:
                     continue
                 if request.connection and is_served(path, result):
-                    result = self._verify_cluster(path, request.connection) or result
+                    result = self._verify_cluster(path, result, request.connection) or result
                 if standby and request is at_standby:
                     at_standby = None
                     if isinstance(result, Error) and not concerns_lease(result, final):
@@ -298,11 +300,11 @@ class Transport:
         except RuntimeError:  # the process cannot have more threads
             send(SLOW_RESPONSE, False)
 
-    def _verify_cluster(self, path: str, conn: Connection) -> Error | None:
+    def _verify_cluster(self, path: str, result: Json | Error, conn: Connection) -> Error | None:
         """Pin the cluster that has served a request, or return why its response does not count."""
         if not self._pin.accept(conn.cluster):
             error = Unavailable(f"{conn.member.describe()} belongs to another cluster", "WRONG_CLUSTER")
-        elif self._pin.is_chosen and not conn.cluster and path == "/v1/acquire":  # other calls show their grant
+        elif self._pin.is_chosen and not conn.cluster and (isinstance(result, Error) or path not in HOLDER_PATHS):
             error = Unavailable(f"{conn.member.describe()} is too old for cluster_id; upgrade it", "UNAVAILABLE")
         else:
             return None

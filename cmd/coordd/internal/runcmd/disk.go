@@ -8,8 +8,8 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// diskTimeout limits each step of an operation on --checkpoint-dir. If the file system hangs, the lease would otherwise be held
-// forever, and the result never be recorded.
+// diskTimeout limits each step of an operation on --checkpoint-dir. If the file system hangs, the lease would
+// otherwise be held forever, and the result never be recorded.
 const diskTimeout = 15 * time.Second
 
 // diskCalls runs file operations one at a time, and stops waiting for one that hangs. It is not safe for concurrent

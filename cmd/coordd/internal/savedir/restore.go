@@ -90,6 +90,9 @@ func (d *Dir) plan(files Files) (p plan, err error) {
 	upToDate := map[string]bool{}
 	for _, e := range current.entries {
 		sum, known := d.digest(e)
+		if err := d.step("compared"); err != nil {
+			return p, err
+		}
 		want, inSnapshot := wanted[e.name]
 		switch {
 		case known && inSnapshot && sum == want:
