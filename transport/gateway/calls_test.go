@@ -429,15 +429,8 @@ func TestCallForAnotherClusterIsRejected(t *testing.T) {
 		resp, body := s.do(t, r)
 		if named := resp.Header.Get("Coordd-Cluster-Id"); resp.StatusCode != want || named != own.String() ||
 			(got != nil) != (want == http.StatusOK) {
-			t.Errorf(
-				"%q: got %d %s from cluster %q after the call %v, want %d",
-				id,
-				resp.StatusCode,
-				body,
-				named,
-				got,
-				want,
-			)
+			t.Errorf("%q: got %d %s from cluster %q after the call %v, want %d",
+				id, resp.StatusCode, body, named, got, want)
 		}
 	}
 }

@@ -72,30 +72,6 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 	return j.term(ctx, c).err
 }
 
-// connectEarly tries to open the first session, so that wrong addresses are found before a schedule is recorded.
-// It returns an error only for a signal or a wrong flag, and leaves other failures to the next call.
-func (j *job) connectEarly(ctx context.Context, c *client.Client, timeout time.Duration) error {
-	if j.connected {
-		return nil
-	}
-	sig, err := j.interruptible(ctx, func(ctx context.Context) error {
-		limited, cancel := context.WithTimeout(ctx, timeout)
-		defer cancel()
-		info, err := c.Info(limited)
-		if err != nil {
-			return err
-		}
-		return j.checkCluster(ctx, info)
-	})
-	switch {
-	case sig != 0:
-		return j.interruptedBeforeStart(sig)
-	case cli.ExitCode(err) == cli.ExitUsage:
-		return err
-	}
-	return nil
-}
-
 // setSchedule makes a call that records the schedule. It reports delays, and ends at a signal.
 func (j *job) setSchedule(ctx context.Context, call func(context.Context) error) error {
 	sig, err := j.interruptible(ctx, func(ctx context.Context) error {

@@ -1,0 +1,150 @@
+package runcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/retry"
+	"github.com/coordd/coordd/leases"
+)
+
+// acquire acquires the lease while it handles signals. It can return both a lease and an error, in
+// which case the caller must release the lease.
+func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, error) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	type outcome struct {
+		lease *client.Lease
+		err   error
+	}
+	responses := make(chan outcome, 1)
+	go func() {
+		lease, err := j.requestLease(ctx, c)
+		responses <- outcome{lease, err}
+	}()
+	probe := time.NewTicker(cli.ProbeInterval)
+	defer probe.Stop()
+	for failures := 0; ; {
+		select {
+		case <-probe.C:
+			reason := c.ConnectionErr(j.name)
+			if reason == nil {
+				failures = 0
+			} else if failures++; failures == 2 {
+				j.infof("%v; retrying", reason)
+			}
+		case a := <-responses:
+			if ctx.Err() != nil { // a signal arrived, possibly after the grant
+				a.err = context.Cause(ctx)
+			}
+			return a.lease, a.err
+		case sig := <-j.signals:
+			switch {
+			case sig == unix.SIGTSTP:
+				stopSelf()
+			case cli.IsTermination(sig):
+				cancel(&cli.SignalError{Signal: sig.(syscall.Signal)})
+			}
+		}
+	}
+}
+
+func (j *job) requestLease(ctx context.Context, c *client.Client) (*client.Lease, error) {
+	search, cancel := j.withWait(ctx)
+	defer cancel()
+	if err := j.connect(search, c); err != nil {
+		return nil, err
+	}
+	if time.Now().Before(j.waitEnd) {
+		lease, err := j.queue(ctx, c)
+		if !cli.Retryable(err) || errors.Is(err, leases.ErrHeld) || time.Duration(j.wait) >= j.conn.Timeout {
+			return lease, err
+		}
+	}
+	return c.TryAcquire(search, j.name, client.WithTTL(j.ttl)) // a short --wait may end before any response
+}
+
+// queue waits for the lease until --wait ends.
+func (j *job) queue(ctx context.Context, c *client.Client) (*client.Lease, error) {
+	ctx, cancel := cli.WithFlagDeadline(ctx, j.waitEnd, time.Duration(j.wait), "--wait")
+	defer cancel()
+	queued := false
+	explain := client.OnLimit(func(err error) { j.infof("%v; retrying", err) })
+	return c.Acquire(ctx, j.name, client.WithTTL(j.ttl), explain, client.OnQueued(func(position int) {
+		if !queued {
+			j.infof("waiting for lease %q at position %d in the queue", j.name, position)
+		}
+		queued = true
+		j.accepted.Store(true)
+	}))
+}
+
+// connect waits for a serving node before the first acquire.
+func (j *job) connect(ctx context.Context, c *client.Client) error {
+	if j.connected {
+		return nil
+	}
+	info, err := c.Info(ctx)
+	for n := 0; errors.Is(err, leases.ErrExhausted) && time.Now().Before(j.waitEnd); n++ {
+		if !cli.Sleep(ctx, retry.Refused(n, time.Until(j.waitEnd))) {
+			return fmt.Errorf("%w: %w", err, context.Cause(ctx))
+		}
+		info, err = c.Info(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	return j.checkCluster(ctx, info)
+}
+
+// connectEarly tries to open the first session, so that wrong addresses are found before a schedule is recorded.
+// It returns an error only for a signal or a wrong flag, and leaves other failures to the next call.
+func (j *job) connectEarly(ctx context.Context, c *client.Client, timeout time.Duration) error {
+	if j.connected {
+		return nil
+	}
+	sig, err := j.interruptible(ctx, func(ctx context.Context) error {
+		limited, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		info, err := c.Info(limited)
+		if err != nil {
+			return err
+		}
+		return j.checkCluster(ctx, info)
+	})
+	switch {
+	case sig != 0:
+		return j.interruptedBeforeStart(sig)
+	case cli.ExitCode(err) == cli.ExitUsage:
+		return err
+	}
+	return nil
+}
+
+// checkCluster follows the first response. It checks the addresses, and warns about a short TTL.
+func (j *job) checkCluster(ctx context.Context, info leases.Info) error {
+	if j.checkAddrs != nil {
+		if err := j.checkAddrs(ctx); err != nil {
+			return errs.Advise(err, cli.OneClusterAdvice)
+		}
+	}
+	j.connected = true
+	if leases.DomainOf(j.name) != "" { // its delegate renews it during takeovers and elections
+		return nil
+	}
+	if warning := cli.TTLWarning(info, j.ttl, j.limits.Grace); warning != "" {
+		j.infof("%s", warning)
+	} else if safe := safeElections * info.ElectionTimeout; j.ttl < safe {
+		j.infof("--ttl %v is short and may not survive a leader change; use at least %v (%d election timeouts)",
+			j.ttl, safe, safeElections)
+	}
+	return nil
+}
