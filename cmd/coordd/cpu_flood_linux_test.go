@@ -7,6 +7,7 @@ import (
 	"crypto/tls"
 	"encoding/hex"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -16,12 +17,14 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
@@ -299,6 +302,7 @@ func startHTTPHolder(t *testing.T, d *deployment, config *tls.Config) *httpHolde
 	post := func(path, body string) (response []byte, ok bool) {
 		resp, err := web.Post(d.url(member%len(d.nodes))+path, "application/json", strings.NewReader(body))
 		if err != nil {
+			t.Logf("%s: %v", time.Now().Format(time.StampMilli), err)
 			return nil, false
 		}
 		defer resp.Body.Close()
@@ -353,6 +357,15 @@ type flooder struct {
 	started chan struct{}
 }
 
+// sharePorts lets other addresses use a socket's local port. A flood would otherwise use up the ports of the holders
+// on this machine.
+func sharePorts(_, _ string, c syscall.RawConn) (err error) {
+	closed := c.Control(func(fd uintptr) {
+		err = unix.SetsockoptInt(int(fd), unix.IPPROTO_IP, unix.IP_BIND_ADDRESS_NO_PORT, 1)
+	})
+	return errors.Join(closed, err)
+}
+
 // TestFloodProcess is the attacker of TestFloodsDoNotEndLeases.
 func TestFloodProcess(t *testing.T) {
 	args := strings.Split(os.Getenv("TEST_FLOOD"), ",")
@@ -362,7 +375,7 @@ func TestFloodProcess(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	f := &flooder{
-		t: t, ctx: ctx, dialer: net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(args[4])}},
+		t: t, ctx: ctx, dialer: net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(args[4])}, Control: sharePorts},
 		tls: certFiles{args[1], args[2], args[3]}.load(t).Client, held: make([]*coorddv1.AcquireResponse, 1024),
 		started: make(chan struct{}),
 	}
