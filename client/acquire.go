@@ -15,6 +15,7 @@ import (
 	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/transport"
 )
 
 const (
@@ -99,12 +100,26 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 				_ = a.lease.Release(c.callsCtx)
 				return nil, errClosed
 			}
+			if err := c.checkAddrs(ctx); err != nil {
+				_ = a.lease.Release(ctx)
+				return nil, err
+			}
 			return a.lease, nil
 		case !errors.Is(err, errAttemptFailed):
 			return nil, err
 		}
 		c.log.Info("retrying acquire with a new attempt", "lease", name, "err", err)
 	}
+}
+
+// checkAddrs follows a grant, because by then the client knows the members and need not dial them.
+func (c *Client) checkAddrs(ctx context.Context) error {
+	if conn, ok := c.backend.(*transport.Conn); ok {
+		if err := conn.CheckAddrs(ctx); err != nil {
+			return errs.Advise(err, "list the addresses of only one, or set the cluster ID")
+		}
+	}
+	return nil
 }
 
 // warnShortTTL logs the client's first request for a lease that may not survive a takeover.

@@ -88,7 +88,8 @@ type Client struct {
 
 // Dial returns a client for the cluster at addrs. One reachable member or TCP load balancer is
 // enough, and the client discovers the other members. Dial does no I/O, so connection errors appear
-// on first use. The caller must Close the client.
+// on first use. The caller must Close the client. If addrs leads to two clusters, acquires fail with
+// leases.ErrInvalid; see WithClusterID.
 //
 // It returns leases.ErrInvalid if addrs is empty or contains a malformed address.
 func Dial(addrs []string, opts ...Option) (*Client, error) {

@@ -156,6 +156,18 @@ func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result r
 		})
 }
 
+// RecentRuns returns the latest runs of a job, with the latest start first. It retries until ctx ends.
+func (c *Client) RecentRuns(ctx context.Context, name string) ([]runs.Run, error) {
+	b, err := c.Runs()
+	if err != nil {
+		return nil, err
+	}
+	page, err := withSlowRetry(ctx, c, "list the recent runs", func(ctx context.Context) (runs.Page, error) {
+		return b.List(ctx, runs.ListRequest{Lease: name, Limit: runs.MaxRecent, Recent: true})
+	})
+	return page.Runs, err
+}
+
 func (l *Lease) holderOf(key string) runs.Holder {
 	return runs.Holder{Ref: leases.Ref{Name: l.Name(), Token: l.Token()}, Proof: l.Proof(), Key: key}
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/coordd/coordd/internal/errs"
@@ -17,18 +18,51 @@ import (
 // checkAddrsTimeout is short, because a job waits for it while a site is silent.
 const checkAddrsTimeout = time.Second
 
+// addrCheck is the state of CheckAddrs.
+type addrCheck struct {
+	started atomic.Bool
+	done    chan struct{}
+	err     error // valid once done is closed
+}
+
 // CheckAddrs returns an error that matches leases.ErrInvalid if the configured addresses lead to several clusters
 // that could grant a lease, and DialConfig.Cluster does not choose one. Call it after the first response: it then
 // asks only the addresses that are not those of known members. It ignores any that do not respond within 1s.
+//
+// All calls share one check. A call that has waited a quarter of ctx's time for it returns nil.
 func (c *Conn) CheckAddrs(ctx context.Context) error {
-	if len(c.cfg.Addrs) == 1 || !c.cfg.Cluster.IsZero() {
+	if len(c.cfg.Addrs) == 1 || !c.cfg.Cluster.IsZero() || c.cfg.Direct {
 		return nil
 	}
-	timeout := checkAddrsTimeout
-	if end, ok := ctx.Deadline(); ok {
-		timeout = min(timeout, time.Until(end)/4) // the caller's next request needs the rest
+	check := &c.addrCheck
+	if !check.started.Swap(true) && c.enter() {
+		go func() {
+			defer c.running.Done()
+			check.err = c.compareClusters()
+			close(check.done)
+		}()
 	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	select {
+	case <-check.done:
+		return check.err
+	default:
+	}
+	if end, ok := ctx.Deadline(); ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Until(end)/4) // the caller's next request needs the rest
+		defer cancel()
+	}
+	select {
+	case <-check.done:
+		return check.err
+	case <-ctx.Done():
+	case <-c.ctx.Done():
+	}
+	return nil
+}
+
+func (c *Conn) compareClusters() error {
+	ctx, cancel := context.WithTimeout(c.ctx, checkAddrsTimeout)
 	defer cancel()
 	ids := make([]string, len(c.cfg.Addrs))
 	var calls sync.WaitGroup
@@ -57,8 +91,7 @@ func (c *Conn) CheckAddrs(ctx context.Context) error {
 func (c *Conn) clusterAt(ctx context.Context, addr string) string {
 	c.mu.Lock()
 	pinned, failure := c.pinned, c.unreachableError(addr)
-	known := slices.Contains(c.members, addr) || slices.Contains(c.members, c.reconnect.backends[addr])
-	isNew := c.links[addr] == nil
+	known, isNew := c.leadsToMember(addr), c.links[addr] == nil
 	c.mu.Unlock()
 	if known {
 		return pinned.String()

@@ -52,6 +52,8 @@ type Conn struct {
 	ticket   atomic.Pointer[string] // the latest reconnect ticket, mux.NoTicket or nil
 	reached  atomic.Bool            // the pinned cluster has responded
 
+	addrCheck addrCheck
+
 	mu           sync.Mutex             // guards the fields below
 	pinned       leases.ID              // zero: no cluster yet
 	links        map[string]*link       // active and idle links by key
@@ -96,8 +98,8 @@ func Dial(cfg DialConfig) (*Conn, error) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	c := &Conn{
 		cfg: cfg, ctx: ctx, cancel: cancel, links: map[string]*link{}, active: map[*link]bool{},
-		pinned: cfg.Cluster,
-		addrs:  cfg.Addrs, delegates: map[string]string{}, unreachable: map[string]unreachable{},
+		pinned: cfg.Cluster, addrCheck: addrCheck{done: make(chan struct{})},
+		addrs: cfg.Addrs, delegates: map[string]string{}, unreachable: map[string]unreachable{},
 		reconnect: reconnectState{backends: map[string]string{}, pending: map[pendingKey]*pendingOpen{}},
 	}
 	if cfg.NewClient {

@@ -308,6 +308,32 @@ func TestWrongClusterDoesNotHideTheRightOne(t *testing.T) {
 	}
 }
 
+func TestDenialOfAStrangerDoesNotEndASearch(t *testing.T) {
+	ctx := timeout(t, 20*time.Second)
+	var own atomic.Pointer[error]
+	own.Store(new(error))
+	right := serve(t, &backend{open: func(context.Context) error { return *own.Load() }})
+	other := serve(t, &backend{open: func(context.Context) error { return leases.ErrDenied }})
+	c := dial(t, transport.DialConfig{Addrs: []string{other.addr, right.addr}})
+	for i, step := range []struct{ own, want error }{
+		{leases.ErrNoQuorum, leases.ErrNoQuorum},
+		{leases.ErrDenied, leases.ErrDenied},
+		{nil, nil},
+		{leases.ErrUnavailable, leases.ErrUnavailable},
+		{leases.ErrDenied, leases.ErrDenied},
+	} {
+		own.Store(&step.own)
+		_, err := c.Open(ctx, leases.NewID(), "", nil)
+		if !errors.Is(err, step.want) || errors.Is(err, leases.ErrInvalid) != errors.Is(step.want, leases.ErrInvalid) {
+			t.Errorf("step %d: got %v, want %v", i, err, step.want)
+		}
+	}
+	right.stop()
+	if _, err := c.Open(ctx, leases.NewID(), "", nil); !errors.Is(err, leases.ErrUnavailable) {
+		t.Errorf("with the right cluster down: got %v, want unavailable", err)
+	}
+}
+
 func TestCallsFailAfterConnClose(t *testing.T) {
 	c := dial(t, transport.DialConfig{Addrs: []string{hungAddr(t)}})
 	opened := make(chan error, 1)

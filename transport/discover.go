@@ -70,6 +70,11 @@ func (c *Conn) knows(addr string) bool {
 	return c.isConfigured(addr) || slices.Contains(c.members, addr)
 }
 
+// leadsToMember reports whether addr is known to lead to the pinned cluster. The caller must hold mu.
+func (c *Conn) leadsToMember(addr string) bool {
+	return slices.Contains(c.members, addr) || slices.Contains(c.members, c.reconnect.backends[addr])
+}
+
 // isAdvertised reports whether a client has addr only from a member. In the client's network, such
 // an address may be unreachable or belong to another cluster.
 func (c *Conn) isAdvertised(addr string) bool {

@@ -39,7 +39,6 @@ type search struct {
 	fullDeadline bool          // do not reserve part of the deadline for later addresses
 	long         bool          // reserve only half of it at first
 	slow         bool          // a connected node may use arbiterTimeout while it passes its probes
-	denial       error         // the latest one
 	queue        []string      // addresses still to try, in order
 	discovered   []string      // member addresses that are not configured
 	spare        []string      // those still to try, after the queue
@@ -375,20 +374,41 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 			// a token has worked, and the next may just be late
 			return "", errs.Errorf(leases.ErrUnavailable, "%v", err)
 		}
-		if isAccessError(err) {
-			s.denial = err // members load a new policy one by one, so another may allow the call
-		}
 		if err == nil || leases.IsClientLimit(err) { // asking other members would cost handshakes
 			return addr, err
 		}
-		if connected || !s.isSpare(addr) || len(s.failures) == 0 {
+		if connected || isAccessError(err) || !s.isSpare(addr) || len(s.failures) == 0 {
 			s.recordFailure(f)
 		}
 	}
 	if c.ctx.Err() != nil {
 		return "", errConnClosed
 	}
-	return "", cmp.Or(s.denial, c.searchError(s))
+	if denial := c.denial(s); denial != nil {
+		return "", denial
+	}
+	return "", c.searchError(s)
+}
+
+// denial returns the latest denial of a failed search, if it counts. Members load a new policy one by one, so a search
+// goes on after it. Another cluster denies a stranger without naming itself. So a denial from an unknown address is
+// only a failure to reach the cluster, if that may be at another address.
+func (c *Conn) denial(s *search) error {
+	elsewhere := slices.ContainsFunc(s.failures, func(f failure) bool {
+		return (f.responded || c.reached.Load()) && !isAccessError(f.err) && !errors.Is(f.err, leases.ErrWrongCluster)
+	})
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for i, f := range slices.Backward(s.failures) {
+		if !isAccessError(f.err) {
+			continue
+		}
+		if !elsewhere || f.addr == s.leader || c.leadsToMember(f.addr) {
+			return f.err
+		}
+		s.failures[i].err = errs.Errorf(leases.ErrUnavailable, "%v", f.err)
+	}
+	return nil
 }
 
 // newSearch starts at the last known serving node or delegate. That hint is used only once. A search

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
 	"os"
@@ -321,7 +322,7 @@ func TestCronCountsAttemptsOfAllSchedulers(t *testing.T) {
 	dir := t.TempDir()
 	launch(t, "cron", "unsaved", "* * * * * *", "--addr", addr, "--checkpoint-dir", dir, "--",
 		"dd", "if=/dev/zero", "of="+dir+"/large", "bs=1M", "count=2").
-		waitOutput("may restore older state: run unsaved: final state", time.Minute)
+		waitOutput("can run only on this host: run unsaved: final state", time.Minute)
 	if got := command(t, "runs", "list", "unsaved", "--addr", addr); !strings.Contains(got.stdout, "state not saved") {
 		t.Errorf("got %+v, want a run whose state is not saved", got)
 	}
@@ -346,6 +347,7 @@ func TestAddressesOfTwoClustersDoNotRepeatAKey(t *testing.T) {
 	}
 	for _, got := range []result{
 		run("--addr", both), command(t, "cron", "job", "@yearly", "--addr", both, "--", "env"),
+		command(t, "lease", "acquire", "job", "--addr", both),
 	} {
 		if got.code != cli.ExitUsage || got.stdout != "" || !strings.Contains(got.stderr, "2 clusters") {
 			t.Errorf("got %+v, want code %d and no run", got, cli.ExitUsage)
@@ -361,6 +363,12 @@ func TestAddressesOfTwoClustersDoNotRepeatAKey(t *testing.T) {
 	}
 	if got := run("--addr", both, "--cluster-id", id[1]); !strings.Contains(got.stdout, "COORDD_CLUSTER_ID="+id[1]) {
 		t.Errorf("got %+v, want a command that inherits the ID", got)
+	}
+	mixed, err := client.Dial([]string{other, right})
+	noError(t, err)
+	defer mixed.Close(t.Context())
+	if _, err := mixed.TryAcquire(t.Context(), "job"); !errors.Is(err, leases.ErrInvalid) {
+		t.Errorf("in Go: got %v, want invalid addresses", err)
 	}
 	chosen, _ := leases.ParseID(id[1])
 	c, err := client.Dial([]string{other, right}, client.WithClusterID(chosen))

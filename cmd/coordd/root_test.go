@@ -28,7 +28,7 @@ func TestEveryFlagHasEnv(t *testing.T) {
 				name = cli.EnvName(long)
 			}
 			if slices.Contains([]string{"yes", "now", "force", "holders-stopped"}, f.Name) ||
-				f.Name == "cluster-id" && cmd.Parent().Name() == "arbiter" {
+				f.Name == "cluster-id" && cmd.CommandPath() == "coordd arbiter recover" {
 				if len(f.Annotations[cli.EnvAnnotation]) > 0 || strings.Contains(f.Usage, name) {
 					t.Errorf("%s --%s: got %v and %q, want no variable",
 						cmd.CommandPath(), f.Name, f.Annotations, f.Usage)

@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -79,6 +80,17 @@ rules:
 	admin.Env = append(admin.Env, "COORDD_AUTH_TOKEN_FILE="+token) // the flags override it
 	if out, err := admin.CombinedOutput(); err != nil {
 		t.Errorf("remote admin command: %v: %s", err, out)
+	}
+	asOps := []string{"--addr", addr, "--cert", ops.Cert, "--key", ops.Key, "--ca", ops.CA}
+	transfer := func(id string) result {
+		return command(t, slices.Concat([]string{"transfer-leadership", "n1", "--cluster-id", id}, asOps)...)
+	}
+	refused := transfer(strings.Repeat("1", 32))
+	wantFailure(t, refused, cli.ExitUsage, "wrong cluster")
+	for _, id := range regexp.MustCompile(`[0-9a-f]{32}`).FindAllString(refused.stderr, -1) {
+		if got := transfer(id); (got.code == 0) == strings.HasPrefix(id, "11111111") {
+			t.Errorf("with the ID %s: got %+v, want success only with the member's own", id, got)
+		}
 	}
 	secret := issuer.Token("job", time.Hour)
 	if got := command(t, "status", "--ca", own.ca, "--auth-token-file", secret); got.code != cli.ExitUsage ||

@@ -103,14 +103,14 @@ func (j Job) lastEnded() (Run, bool) {
 
 // Warning returns what a scheduler should tell its operator, or "".
 func (j Job) Warning() string {
+	if j.OtherSchedule != "" { // unsaved state also shows in the list of runs
+		return fmt.Sprintf("job %q has the schedule %q, but had %q until recently; "+
+			"give all of its schedulers the same one, or it may run at the times of both",
+			j.Lease, j.Schedule, j.OtherSchedule)
+	}
 	if r, _ := j.lastEnded(); r.Unsaved() {
-		return fmt.Sprintf("job %q completed key %q without saving its final state, so the next run may repeat work; "+
-			"see CoorddJobFailing in the runbook", j.Lease, r.Key)
+		return fmt.Sprintf("job %q completed key %q without saving its final state, so it can continue only from "+
+			"that run's directory; see CoorddJobFailing in the runbook", j.Lease, r.Key)
 	}
-	if j.OtherSchedule == "" {
-		return ""
-	}
-	return fmt.Sprintf("job %q has the schedule %q, but had %q until recently; "+
-		"give all of its schedulers the same one, or it may run at the times of both",
-		j.Lease, j.Schedule, j.OtherSchedule)
+	return ""
 }

@@ -118,6 +118,9 @@ type ListRequest struct {
 	Key   string // if set, only this key
 	After string // Next of the previous page
 	Limit int    // 1 to MaxPage
+	// Recent allows a list of only the runs in Job.Recent, without missed times. That takes two reads of the arbiter
+	// instead of hundreds.
+	Recent bool
 }
 
 // Validate returns a *leases.InvalidError for the first invalid field.

@@ -62,8 +62,9 @@ func (s *runService) FinishRun(ctx context.Context, r *coorddv1.FinishRunRequest
 func (s *runService) ListRuns(ctx context.Context, r *coorddv1.ListRunsRequest) (*coorddv1.ListRunsResponse, error) {
 	resp := &coorddv1.ListRunsResponse{}
 	return respond(resp, s.list(ctx, func(ctx context.Context) error {
-		page, err := s.backend.List(ctx,
-			runs.ListRequest{Lease: r.Lease, Key: r.Key, After: r.After, Limit: cmp.Or(int(r.Limit), defaultPage)})
+		page, err := s.backend.List(ctx, runs.ListRequest{
+			Lease: r.Lease, Key: r.Key, After: r.After, Limit: cmp.Or(int(r.Limit), defaultPage), Recent: r.Recent,
+		})
 		for _, run := range page.Runs {
 			resp.Runs = append(resp.Runs, wire.ToRun(run))
 		}

@@ -9,6 +9,7 @@ import sys
 import threading
 import types
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -77,6 +78,23 @@ atexit._run_exitfuncs()  # a thread that is left would crash some exits
 assert not coordd._threads.gevent_threads.running
 """
     with python(script, cluster.addr, name) as process:
+        assert process.wait(PATIENCE) == 0
+
+
+def test_gevent_outlasts_a_hung_token_file(tmp_path: Path) -> None:
+    script = """
+from gevent import monkey
+monkey.patch_all()
+coordd._tls.read_ca = lambda _: None
+coordd._tls.Credentials._load_context = lambda *_: __import__("ssl").create_default_context()
+credentials = coordd._tls.Credentials("ca", "", "", sys.argv[1])
+os.unlink(sys.argv[1])
+os.mkfifo(sys.argv[1])
+credentials.refresh()
+assert credentials.headers()
+"""
+    (tmp_path / "token").write_text("a.b.c")
+    with python(script, str(tmp_path / "token")) as process:
         assert process.wait(PATIENCE) == 0
 
 
@@ -317,12 +335,35 @@ def test_ignores_members_of_another_cluster(proxy: Proxy, name: str) -> None:
     assert not transport._discovered
 
 
+def test_denial_by_a_stranger_does_not_end_a_call(cluster: Cluster, proxy: Proxy, name: str) -> None:
+    def electing(body: Json, forward: Callable[[], Reply]) -> Reply:
+        return forward() if len(proxy.sent("acquire")) > 3 else error(503, "NO_QUORUM")
+
+    with Proxy(cluster.port) as stranger:
+        threading.Thread(target=stranger.serve_forever, args=(0.02,), daemon=True).start()
+        proxy.rules["acquire"], stranger.rules["acquire"] = electing, lambda *_: error(403, "PERMISSION_DENIED")
+        client = coordd.Client([stranger.url, proxy.url])
+        with client.lease(name):
+            pass
+        proxy.rules["acquire"] = stranger.rules["acquire"]
+        with pytest.raises(coordd.AccessDenied), client.lease(name):
+            pass
+        stranger.shutdown()
+
+
 def test_stays_with_one_cluster(cluster: Cluster, proxy: Proxy, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     port, ran = free_ports(), list[coordd.ActiveRun]()
     with server("dev", "--listen", f"127.0.0.1:{port}"):
         other = f"127.0.0.1:{port}"
-        list(coordd.Client(other, timeout=PATIENCE).runs(name))  # it serves
+        with coordd.Client(other, timeout=PATIENCE).lease(name):
+            pass  # it serves
+        with pytest.raises(coordd.Error, match="two clusters"):
+            coordd.Client(f"{cluster.addr},{other}").run(name, ran.append, key="key")
+        assert not ran
+        assert not cluster.lease(name)["held"]
+
         client = coordd.Client(f"{cluster.addr},{other}")
+        client._transport._unchecked.clear()  # as if the other cluster were silent at first
         client.run(name, ran.append, key="key")
         client._transport._preferred = client._transport._configured[-1]  # as after a failover
         assert client.run(name, ran.append, key="key").skipped

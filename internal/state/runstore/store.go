@@ -317,20 +317,7 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 	}
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
-	if req.Key == "" {
-		if err := s.enterList(ctx, s.runLists, arbiterqueue.Normal); err != nil {
-			return page, err
-		}
-		page.Runs, err = s.loadAll(ctx, req.Lease)
-		if s.runLists.Leave(); err == nil {
-			page.Runs, err = s.addMissed(ctx, req, page.Runs)
-		}
-	} else if b, loadErr := s.load(ctx, req.Lease, bucketOf(req.Key)); loadErr != nil {
-		err = loadErr
-	} else if r := b.get(req.Key); r.Attempt > 0 {
-		page.Runs = append(page.Runs, r)
-	}
-	if err != nil {
+	if page.Runs, err = s.loadRuns(ctx, req); err != nil {
 		return runs.Page{}, err
 	}
 	page.Runs = slices.DeleteFunc(page.Runs, func(r runs.Run) bool { return req.After != "" && cursor(r) >= req.After })
@@ -351,6 +338,33 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 		}
 	}
 	return page, nil
+}
+
+// loadRuns returns the runs that req selects, in any order and from all pages.
+func (s *Store) loadRuns(ctx context.Context, req runs.ListRequest) (found []runs.Run, err error) {
+	switch {
+	case req.Key != "":
+		b, err := s.load(ctx, req.Lease, bucketOf(req.Key))
+		if r := b.get(req.Key); r.Attempt > 0 {
+			found = append(found, r)
+		}
+		return found, err
+	case req.Recent:
+		j, _, err := s.loadJob(ctx, req.Lease)
+		s.checkRunning(ctx, req.Lease, &j)
+		for _, r := range j.Recent {
+			found = append(found, r.run())
+		}
+		return found, err
+	}
+	if err := s.enterList(ctx, s.runLists, arbiterqueue.Normal); err != nil {
+		return nil, err
+	}
+	found, err = s.loadAll(ctx, req.Lease)
+	if s.runLists.Leave(); err != nil {
+		return nil, err
+	}
+	return s.addMissed(ctx, req, found)
 }
 
 // cursor returns a string that sorts as r does.

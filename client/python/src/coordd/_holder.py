@@ -114,6 +114,7 @@ class Holder:
             lease = Lease(self._transport, self._name, self._ttl, self._owner, self._wait_until, self._check_canceled)
             self._lease, self._granted = lease, False
             if lease._acquire():
+                self._transport.check_addresses(self._check_canceled)
                 self._check_canceled()
                 self._granted = True
                 return lease

@@ -104,6 +104,15 @@ class GeventThreads:
 gevent_threads = GeventThreads()
 
 
+def call_off_hub(target: Callable[[], None]) -> None:
+    """Call target, or with gevent only start it, in a thread without a hub. A file that hangs would stop the hub."""
+    if uses_gevent():
+        with contextlib.suppress(RuntimeError):  # no more threads can start
+            sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(target, ())
+            return
+    target()
+
+
 def spawn(target: Callable[[], None]) -> None:
     """Start a daemon thread of the operating system. A greenlet would wait for busy code."""
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
-from ._threads import now
+from ._threads import call_off_hub, now
 
 PEM_CERTIFICATE = re.compile(rb"^-----BEGIN CERTIFICATE-----(.*?)^-----END CERTIFICATE-----", re.M | re.S)
 EXTENDED_KEY_USAGE, SERVER_AUTH = bytes.fromhex("551d25"), bytes.fromhex("2b06010505070301")  # OIDs
@@ -52,11 +52,14 @@ class Credentials:
 
     def refresh(self) -> None:
         """Load what has changed. If another thread is doing that, wait for it for up to REFRESH_WAIT."""
-        if (reader := self._reader)[0] == os.getpid():
-            while self._reader is reader and now() < reader[1] + REFRESH_WAIT:
-                time.sleep(0.002)
-            return  # with a turn for each thread, slow files would limit the rate of requests
-        self._reader = os.getpid(), now()
+        # With a turn for each thread, slow files would limit the rate of requests.
+        if (reader := self._reader)[0] != os.getpid():
+            self._reader = reader = os.getpid(), now()
+            call_off_hub(self._reload)
+        while self._reader is reader and now() < reader[1] + REFRESH_WAIT:
+            time.sleep(0.002)
+
+    def _reload(self) -> None:
         try:
             with contextlib.suppress(OSError, ValueError):
                 if (versions := self._versions()) != self._loaded[0]:

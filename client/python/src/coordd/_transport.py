@@ -2,6 +2,8 @@
 
 import atexit
 import contextlib
+import copy
+import functools
 import json
 import logging
 import math
@@ -35,6 +37,7 @@ MAX_REFUSED_BACKOFF = 30.0  # with less, refused clients would cost a member mor
 WARN_AFTER, WARN_EVERY = 2.0, 60.0
 DISCOVER_EVERY = 30.0
 MAX_DISCOVERED = 16
+CHECK_TIMEOUT = 1.0  # short, because a job waits for it while a site is silent
 # These succeed only in the cluster that granted the lease, so a member need not name it.
 HOLDER_PATHS = {"/v1/renew", "/v1/reclaim", "/v1/release", "/v1/run/start", "/v1/run/finish", "/v1/checkpoint/put"}
 
@@ -99,6 +102,11 @@ def is_denial(err: Error) -> bool:
     return err.code in ("PERMISSION_DENIED", "UNAUTHENTICATED") or err.code == "INVALID" and "field" not in err.details
 
 
+def is_stranger(request: Request) -> bool:
+    """Report whether a response may be from another cluster, which denies an unknown client without naming itself."""
+    return not (request.member.listed or request.connection and request.connection.cluster)
+
+
 def is_served(path: str, result: Json | Error) -> bool:
     """Report whether a result shows a working cluster. A member that is left from a replaced one has a status too."""
     if isinstance(result, Error):
@@ -132,6 +140,9 @@ class Transport:
         self._credentials = credentials
         self._preferred = self._configured[0]  # the member to try first
         self._has_worked = False
+        # The addresses that may still turn out to lead to another cluster, and those that did.
+        self._unchecked = set(self._configured if len(addresses) > 1 and not cluster else [])
+        self._foreign: list[Member] = []
 
     def call(
         self,
@@ -175,6 +186,7 @@ class Transport:
         results: queue.SimpleQueue[tuple[Request, Json | Error]] = queue.SimpleQueue()
         pending: list[Request] = []  # oldest first
         tls_failures: set[Member] = set()
+        may_serve = set(self._configured + self._discovered if self._has_worked else [])  # none has denied the call
         member = (standby.first_member() if standby else None) or self._preferred
         send_at, failures, refusals = now(), 0, 0
         warn_at = now() + WARN_AFTER if purpose else math.inf
@@ -244,7 +256,13 @@ class Transport:
                     if refusals:
                         self.start_discovery()
                     return Response(result, request.sent)
-                if is_denial(result) and max_denials > 0:
+                if isinstance(result, AccessDenied) or result.code == "WRONG_CLUSTER":
+                    may_serve.discard(request.member)
+                elif result.code:
+                    may_serve.add(request.member)
+                if isinstance(result, AccessDenied) and may_serve and patient_until is None and is_stranger(request):
+                    pass  # the cluster may be at another address
+                elif is_denial(result) and max_denials > 0:
                     max_denials -= 1
                 elif not self._is_transient(result) or final(result):
                     denied = isinstance(result, AccessDenied) and patient_until is not None
@@ -340,10 +358,34 @@ class Transport:
                 self._discover(idle)
             except Exception as err:
                 log.debug("cannot discover members: %s", err)
-                if not isinstance(err, AccessDenied):
+                if isinstance(err, AccessDenied):
+                    self._unchecked.clear()
+                else:
                     self._discover_at = now() + SLOW_RESPONSE
 
         in_background(run)
+
+    def check_addresses(self, check: Callable[[], object]) -> None:
+        """Raise if the addresses lead to two clusters. The first call waits briefly for the discovery to find out."""
+        deadline = time.monotonic() + min(CHECK_TIMEOUT, self.timeout / 4)
+        while self._unchecked and not self._foreign and time.monotonic() < deadline:
+            check()
+            time.sleep(0.002)
+        self._unchecked.clear()
+        if self._foreign:
+            raise Error(
+                f"the addresses lead to two clusters, at {self._preferred} and {self._foreign[0]}, so a job could "
+                "run in each; list the addresses of only one, or set cluster_id",
+                "INVALID",
+            )
+
+    def _check_address(self, member: Member, cluster: str) -> None:
+        unpinned = copy.copy(member)
+        unpinned.pin = ClusterPin()
+        status = Request(unpinned, self._credentials).send("/v1/status", None, CHECK_TIMEOUT)
+        if not isinstance(status, Error) and is_served("/v1/status", status):
+            self._foreign += [member] if status["cluster"].get("cluster") != cluster else []
+        self._unchecked.discard(member)
 
     def new_standby(self, primary: list[Connection]) -> Standby:
         return Standby(primary, self._credentials)
@@ -373,6 +415,11 @@ class Transport:
             found = listed.pop(str(member), None)
             member.listed, member.node = found is not None, found.node if found else ""
         self._sites = {m["name"]: m["site"] for m in status["cluster"]["members"] if m["reachable"]}
+        for member in list(self._unchecked):
+            if member.listed or member is self._preferred:
+                self._unchecked.discard(member)
+            else:
+                in_background(functools.partial(self._check_address, member, cluster), awaited=TICK)
         for member in listed.values():
             gevent_threads.check()
             if not isinstance(Request(member, self._credentials).send("/healthz", None, SLOW_RESPONSE), Error):

@@ -53,9 +53,12 @@ NAME, it acts as coordd lease get.`,
 				if view.granting() && view.cluster.Authority != nil && !op.JSON() {
 					view.jobs = describeJobs(ctx, c)
 				}
-				if mixed := c.CheckAddrs(ctx); mixed != nil {
-					view.verdict.Problems = append(view.verdict.Problems,
-						&coorddv1.Problem{Cause: mixed.Error(), NextStep: cli.OneClusterAdvice})
+				if mixed := cli.CheckAddrs(ctx, c); mixed != nil {
+					cause, next := errs.Split(mixed)
+					view.verdict.Problems = append(
+						view.verdict.Problems,
+						&coorddv1.Problem{Cause: cause, NextStep: next},
+					)
 				}
 				return nil
 			})

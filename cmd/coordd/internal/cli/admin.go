@@ -20,6 +20,7 @@ import (
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
 // AdminFlags holds the flags of admin commands. They call a local member through its admin socket or,
@@ -31,6 +32,7 @@ type AdminFlags struct {
 
 	dataDir, socket string
 	addrs           Addresses
+	cluster         IDFlag
 	tls             CredentialFlags
 }
 
@@ -41,20 +43,23 @@ func (f *AdminFlags) Register(fs *pflag.FlagSet, timeout time.Duration) {
 	fs.StringVar(&f.dataDir, "data-dir", "", "data `directory` of any member on this machine")
 	fs.StringVar(&f.socket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
 	fs.Var(&f.addrs, "addr", "members to call over TLS, if there is no --data-dir or --admin-socket")
+	fs.Var(&f.cluster, clusterFlag, "with --addr, call only members of this cluster")
 	f.tls.Register(fs)
 	fs.DurationVar(&f.Timeout, "timeout", timeout, "time limit for the operation")
 }
 
 // HasTarget reports whether the flags name a member.
 func (f *AdminFlags) HasTarget() bool {
-	return f.dataDir != "" || f.socket != "" || len(f.addrs) > 0 && f.tls.ca != ""
+	return f.isLocal() || len(f.addrs) > 0 && f.tls.ca != ""
 }
+
+func (f *AdminFlags) isLocal() bool { return f.dataDir != "" || f.socket != "" }
 
 // dial returns a connection to each member that the flags name.
 func (f *AdminFlags) dial() (conns []*grpc.ClientConn, err error) {
 	addrs, network := f.addrs, transport.TCP()
 	var tls *transport.TLS
-	if f.dataDir != "" || f.socket != "" {
+	if f.isLocal() {
 		addrs, network = Addresses{"coordd"},
 			unixSocket(cmp.Or(f.socket, filepath.Join(f.dataDir, node.AdminSocketName)))
 	} else if tls, err = f.tls.Load(); err != nil {
@@ -97,14 +102,24 @@ func (f *AdminFlags) retry(
 	ctx, cancel := context.WithTimeout(ctx, f.Timeout)
 	defer cancel()
 	var mismatch error // it says more than a member that is down
-	onlyTLS := true
+	onlyMismatches := true
 	for tries, pause := 1, MinRetryDelay; ; tries, pause = tries+1, min(2*pause, MaxRetryDelay) {
-		err := call(ctx, adminv1.NewAdminClient(firstReady(ctx, conns)))
-		conns = append(conns[1:], conns[0]) // that member may be cut off from the leader
-		if errors.Is(err, transport.ErrTLS) {
-			mismatch = errs.Advise(err, "check the certificate, key and CA on both sides")
+		conn := firstReady(ctx, conns)
+		err := f.verifyCluster(ctx, conn)
+		if err == nil {
+			err = call(ctx, adminv1.NewAdminClient(conn))
 		}
-		if onlyTLS = onlyTLS && errors.Is(err, transport.ErrTLS); onlyTLS && tries == len(conns) {
+		conns = append(conns[1:], conns[0]) // that member may be cut off from the leader
+		switch {
+		case errors.Is(err, transport.ErrTLS):
+			mismatch = errs.Advise(err, "check the certificate, key and CA on both sides")
+		case errors.Is(err, leases.ErrWrongCluster):
+			mismatch = errs.Errorf(leases.ErrUnavailable, "%v; check --addr and --%s", err, clusterFlag)
+			err = mismatch
+		default:
+			onlyMismatches = false
+		}
+		if onlyMismatches && tries == len(conns) {
 			return Exit(ExitUsage, mismatch)
 		}
 		if mismatch != nil && errors.Is(err, leases.ErrUnavailable) {
@@ -124,6 +139,27 @@ func (f *AdminFlags) retry(
 			return err
 		}
 	}
+}
+
+// verifyCluster checks a remote member against --cluster-id.
+func (f *AdminFlags) verifyCluster(ctx context.Context, conn *grpc.ClientConn) error {
+	want := leases.ID(f.cluster)
+	if want.IsZero() || f.isLocal() {
+		return nil
+	}
+	resp, err := coorddv1.NewCoorddClient(conn).Status(ctx, &coorddv1.StatusRequest{})
+	if errors.Is(err, leases.ErrUnknownOutcome) { // the command itself was not sent
+		return errs.Errorf(leases.ErrUnavailable, "the member did not return its status")
+	} else if err != nil {
+		return err
+	}
+	switch got, err := leases.ParseID(resp.GetCluster().GetCluster()); {
+	case err != nil:
+		return &leases.UnavailableError{Reason: "the member has not joined a cluster yet"}
+	case got != want:
+		return &leases.WrongClusterError{Want: want, Got: got}
+	}
+	return nil
 }
 
 // firstReady returns the first of conns that connects within a second, or else the last.

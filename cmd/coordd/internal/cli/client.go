@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
@@ -48,10 +49,11 @@ func (c *ClientFlags) Env() []string {
 	for flag, file := range map[string]string{
 		"cert": c.tls.cert, "key": c.tls.key, "ca": c.tls.ca, tokenFileFlag: c.tls.token,
 	} {
-		if abs, err := filepath.Abs(file); err == nil && file != "" {
-			env = append(env, EnvName(flag)+"="+abs)
-		} else if os.Getenv(EnvName(flag)) != "" { // overridden
-			env = append(env, EnvName(flag)+"=")
+		if file != "" {
+			file, _ = filepath.Abs(file) // empty without a working directory
+		}
+		if file != "" || os.Getenv(EnvName(flag)) != "" { // a flag may have overridden the variable
+			env = append(env, EnvName(flag)+"="+file)
 		}
 	}
 	return env
@@ -66,8 +68,15 @@ func (c *ClientFlags) DialToAcquire(stderr io.Writer) (*transport.Conn, error) {
 	return c.dial(transport.DialConfig{NewClient: true, Log: slog.New(warningHandler{stderr})})
 }
 
-// OneClusterAdvice is the next step after an error of transport.Conn.CheckAddrs.
-const OneClusterAdvice = "list only one cluster in --addr, or choose one with --" + clusterFlag
+// CheckAddrs calls transport.Conn.CheckAddrs if b is such a connection, and adds advice on the flags.
+func CheckAddrs(ctx context.Context, b leases.Backend) error {
+	if conn, ok := b.(*transport.Conn); ok {
+		if err := conn.CheckAddrs(ctx); err != nil {
+			return errs.Advise(err, "list only one cluster in --addr, or choose one with --"+clusterFlag)
+		}
+	}
+	return nil
+}
 
 // warningHandler prints the messages of warnings like a command's own.
 type warningHandler struct{ w io.Writer }

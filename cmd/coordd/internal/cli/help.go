@@ -14,7 +14,8 @@ COORDD_ELECTION_TIMEOUT. The command line takes precedence. The exceptions are:
 
   --token                      COORDD_FENCING_TOKEN, which coordd run exports
   coordd arbiter --table ...   COORDD_ARBITER_TABLE ..., as for coordd serve
-  coordd arbiter --cluster-id  none, because COORDD_CLUSTER_ID is for clients
+  --cluster-id of              none, because it sets the ID instead of
+  coordd arbiter recover       checking it
   --yes, --now, --force and    none, because they override safety checks
   --holders-stopped`
 

@@ -218,6 +218,9 @@ func (a *acquirer) connect(ctx context.Context) (s leases.Session, err error) {
 	if a.stream == nil {
 		a.stream, err = a.backend.Open(ctx, a.session, leases.DomainOf(a.request.Name), a.onEvent)
 	}
+	if err == nil {
+		err = cli.CheckAddrs(ctx, a.backend)
+	}
 	if err == nil && !a.checkedTTL {
 		a.checkedTTL = true
 		if warning := cli.TTLWarning(a.stream.Info(), a.request.TTL, 0); warning != "" {

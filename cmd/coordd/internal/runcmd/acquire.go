@@ -11,7 +11,6 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
 )
@@ -131,10 +130,8 @@ func (j *job) connectEarly(ctx context.Context, c *client.Client, timeout time.D
 
 // checkCluster follows the first response. It checks the addresses, and warns about a short TTL.
 func (j *job) checkCluster(ctx context.Context, info leases.Info) error {
-	if j.checkAddrs != nil {
-		if err := j.checkAddrs(ctx); err != nil {
-			return errs.Advise(err, cli.OneClusterAdvice)
-		}
+	if err := cli.CheckAddrs(ctx, j.backend); err != nil {
+		return err
 	}
 	j.connected = true
 	if leases.DomainOf(j.name) != "" { // its delegate renews it during takeovers and elections

@@ -49,7 +49,7 @@ type job struct {
 	waitEnd time.Time // when --wait ends for the current term
 	// startAttempt, if set, replaces Client.StartRun.
 	startAttempt func(context.Context, *client.Client, *client.Lease) (runs.Run, bool, error)
-	checkAddrs   func(context.Context) error // nil without a connection of its own
+	backend      leases.Backend // nil without a connection of its own
 
 	connected     bool        // a serving node has been found
 	accepted      atomic.Bool // an acquire was queued or granted, so the flags suited the cluster's settings
@@ -98,7 +98,7 @@ func (j *job) run(ctx context.Context, loop func(context.Context, *client.Client
 		return err
 	}
 	defer conn.Close()
-	j.checkAddrs = conn.CheckAddrs
+	j.backend = conn
 	j.connEnv = j.conn.Env() // it reads the working directory, which must not hang under the lease
 	c := client.New(conn, client.WithOwner(j.owner()))
 	defer j.closeClient(ctx, c)

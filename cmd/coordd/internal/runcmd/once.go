@@ -148,11 +148,14 @@ func (j *job) saveAndFinish(c *client.Client, lease *client.Lease, s *saver, r s
 	defer s.close()
 	saveErr := j.saveFinal(s)
 	outcome, recordErr := j.finishRun(c, lease, r, saveErr == nil)
+	if saveErr != nil && j.once.key != "" {
+		s.markUnsaved()
+	}
 	if cli.Retryable(saveErr) && j.once.key != "" && outcome != interrupted && !j.stopping {
 		if saveErr = j.saveFinal(s); saveErr == nil && outcome == completed {
 			ctx, cancel := context.WithTimeout(context.Background(), finalSaveTimeout)
 			defer cancel()
-			_, _ = c.FinishRun(ctx, lease, j.attempt, runs.Result{}) // otherwise the job only looks worse than it is
+			_, _ = c.FinishRun(ctx, lease, j.attempt, runs.Result{}) // otherwise the next run saves it again
 		}
 	}
 	return outcome, errors.Join(saveErr, recordErr)

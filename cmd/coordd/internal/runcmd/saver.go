@@ -82,8 +82,8 @@ func (s *saver) lock(ctx context.Context) error {
 	return s.job.disk.do(s.job.dir.wait, func() error { return s.dir.Lock(ctx) })
 }
 
-// restore replaces the directory's contents with the checkpoint. It validates the whole checkpoint
-// before it changes anything.
+// restore replaces the directory's contents with the checkpoint, unless they are newer (see resume). It validates
+// the whole checkpoint before it changes anything.
 func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Token, proof leases.Proof) error {
 	saved, err := s.open(ctx, c, token, proof)
 	if err != nil {
@@ -91,6 +91,9 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 	}
 	view, files := saved.View(), savedir.Files{}
 	s.checkpoint = saved
+	if resumed, err := s.resume(ctx, c, view.Winner); resumed || err != nil {
+		return err
+	}
 	if view.Winner != nil && !view.Winner.Value.Deleted {
 		// A read also returns unconfirmed writes. Leaving s.saved nil makes the first save write the
 		// value again, even if the command does not change it.

@@ -31,6 +31,7 @@ type outageJob struct {
 	*node.Node
 	t                     *testing.T
 	job                   *job
+	script                string // the job's command
 	startDown, finishDown atomic.Bool
 	oldMember, savesDown  atomic.Bool
 	holder                atomic.Pointer[runs.Holder] // of the latest call that failed
@@ -101,8 +102,8 @@ func (o *outageJob) wantRecord(unsaved bool) {
 }
 
 func (o *outageJob) start(name, flags string) {
-	o.job = &job{name: name, argv: []string{"true"}, stderr: &o.stderr, signals: make(chan os.Signal)}
-	o.job.path, _ = lookPath("true")
+	o.job = &job{name: name, argv: []string{"sh", "-c", o.script}, stderr: &o.stderr, signals: make(chan os.Signal)}
+	o.job.path, _ = lookPath("sh")
 	fs := pflag.NewFlagSet("run", pflag.PanicOnError)
 	o.job.register(fs)
 	_ = fs.Parse(strings.Fields("--once key --timeout 2s " + flags))
@@ -225,10 +226,36 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.wantRecord(false)
 		},
 		"final-save-fails": func(o *outageJob, name string) {
+			here, elsewhere := o.t.TempDir(), o.t.TempDir()
 			o.savesDown.Store(true)
-			o.start(name, "--checkpoint-dir "+o.t.TempDir())
+			o.script = "echo first >" + here + "/cursor"
+			o.start(name, "--checkpoint-dir "+here)
 			o.want(completed, cli.ExitUnsaved)
 			o.wantRecord(true)
+			o.savesDown.Store(false)
+			o.script = "grep -q first " + elsewhere + "/cursor"
+			o.start(name, "--once next --wait forever --checkpoint-dir "+elsewhere)
+			o.want(notStarted, cli.ExitStateLost)
+
+			o.script = "exit 3"
+			o.start(name, "--once next --checkpoint-dir "+here)
+			o.want(failed, 3)
+			o.script = "grep -q first " + elsewhere + "/cursor"
+			o.start(name, "--once next --checkpoint-dir "+elsewhere)
+			o.want(completed, 0)
+		},
+		"final-state-too-large": func(o *outageJob, name string) {
+			dir := o.t.TempDir()
+			o.script = "cd " + dir + " && echo first >cursor && sleep 0.5 && head -c 2000000 /dev/zero >large"
+			o.start(name, "--checkpoint-dir "+dir)
+			o.want(completed, cli.ExitUnsaved)
+			o.script = "test ! -e " + dir + "/large"
+			o.start(name, "--once next --checkpoint-dir "+dir)
+			o.want(notStarted, cli.ExitStateLost)
+			o.start(name, "--once next --restore any --checkpoint-dir "+dir)
+			o.want(completed, 0)
+			o.start(name, "--once third --checkpoint-dir "+o.t.TempDir())
+			o.want(completed, 0)
 		},
 		"final-save-fails-at-old-member": func(o *outageJob, name string) {
 			o.savesDown.Store(true)

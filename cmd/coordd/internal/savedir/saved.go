@@ -17,6 +17,7 @@ import (
 const (
 	savedName    = ".coordd-saved"     // digests of the files last saved or restored
 	markerName   = ".coordd-restoring" // exists while the directory may be inconsistent
+	unsavedName  = ".coordd-unsaved"   // has the token of a run whose final state is only in this directory
 	tempName     = ".coordd-aside"     // the file being written
 	probeName    = ".coordd-probe"
 	backupPrefix = ".before-" // followed by a token; holds unsaved files after a restore
@@ -78,9 +79,44 @@ func (d *Dir) readDigests() (saved []digest) {
 	return saved
 }
 
+// MarkUnsaved syncs the files, and records that they are the final state of the run with this token. The next
+// Restore removes the mark.
+func (d *Dir) MarkUnsaved(token string) error {
+	names, err := d.names(noLimit)
+	for _, name := range names {
+		f, _, openErr := d.open(name)
+		if openErr == nil { // a save reports the others
+			err = errors.Join(err, f.Sync(), f.Close(), d.step("synced "+name))
+		}
+	}
+	if err = errors.Join(err, d.sync("")); err != nil {
+		return err
+	}
+	return errors.Join(d.write(File{Name: unsavedName, Mode: 0o600, Data: []byte(token)}, true), d.sync(""))
+}
+
+// IsUnsaved reports whether the directory has the mark of MarkUnsaved with this token.
+func (d *Dir) IsUnsaved(token string) bool {
+	f, _, err := d.open(unsavedName)
+	if err != nil {
+		return false
+	}
+	defer f.Close()
+	data, err := io.ReadAll(io.LimitReader(f, int64(len(token))+1))
+	return err == nil && string(data) == token
+}
+
+// remove removes a file if it exists.
+func (d *Dir) remove(name string) error {
+	if err := d.root.Remove(name); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+}
+
 // create creates a new file, first removing any leftover from a killed process.
 func (d *Dir) create(name string) (*os.File, error) {
-	if err := d.root.Remove(name); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := d.remove(name); err != nil {
 		return nil, err
 	}
 	return d.root.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)

@@ -582,9 +582,10 @@ func (x *FinishRunResponse) GetRun() *Run {
 type ListRunsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Lease         string                 `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
-	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`      // optional; selects one run
-	After         string                 `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`  // next of the previous page
-	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"` // 1 to 5000; 0: 100
+	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`        // optional; selects one run
+	After         string                 `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`    // next of the previous page
+	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`   // 1 to 5000; 0: 100
+	Recent        bool                   `protobuf:"varint,5,opt,name=recent,proto3" json:"recent,omitempty"` // only the runs that the list of jobs has, which is much faster
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -645,6 +646,13 @@ func (x *ListRunsRequest) GetLimit() uint32 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *ListRunsRequest) GetRecent() bool {
+	if x != nil {
+		return x.Recent
+	}
+	return false
 }
 
 type ListRunsResponse struct {
@@ -1137,12 +1145,13 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\x06failed\x18\x06 \x01(\bR\x06failed\x12\x1b\n" +
 	"\texit_code\x18\a \x01(\rR\bexitCode\"5\n" +
 	"\x11FinishRunResponse\x12 \n" +
-	"\x03run\x18\x01 \x01(\v2\x0e.coordd.v1.RunR\x03run\"e\n" +
+	"\x03run\x18\x01 \x01(\v2\x0e.coordd.v1.RunR\x03run\"}\n" +
 	"\x0fListRunsRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05after\x18\x03 \x01(\tR\x05after\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\rR\x05limit\"J\n" +
+	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x16\n" +
+	"\x06recent\x18\x05 \x01(\bR\x06recent\"J\n" +
 	"\x10ListRunsResponse\x12\"\n" +
 	"\x04runs\x18\x01 \x03(\v2\x0e.coordd.v1.RunR\x04runs\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\tR\x04next\"9\n" +
