@@ -96,13 +96,13 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 		switch {
 		case err == nil:
 			a.lease.releaseOnClose.Store(!o.manualRelease)
-			if c.callsCtx.Err() != nil { // Close may have missed the flag
-				_ = a.lease.Release(c.callsCtx)
-				return nil, errClosed
-			}
 			if err := c.checkAddrs(ctx); err != nil {
 				_ = a.lease.Release(ctx)
 				return nil, err
+			}
+			if c.callsCtx.Err() != nil { // Close may have missed the flag
+				_ = a.lease.Release(c.callsCtx)
+				return nil, errClosed
 			}
 			return a.lease, nil
 		case !errors.Is(err, errAttemptFailed):

@@ -156,14 +156,15 @@ func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result r
 		})
 }
 
-// RecentRuns returns the latest runs of a job, with the latest start first. It retries until ctx ends.
-func (c *Client) RecentRuns(ctx context.Context, name string) ([]runs.Run, error) {
+// RecentRuns returns the run of a key if it has one, and the latest runs of the job's other keys. The latest start
+// comes first. It retries until ctx ends.
+func (c *Client) RecentRuns(ctx context.Context, name, key string) ([]runs.Run, error) {
 	b, err := c.Runs()
 	if err != nil {
 		return nil, err
 	}
 	page, err := withSlowRetry(ctx, c, "list the recent runs", func(ctx context.Context) (runs.Page, error) {
-		return b.List(ctx, runs.ListRequest{Lease: name, Limit: runs.MaxRecent, Recent: true})
+		return b.List(ctx, runs.ListRequest{Lease: name, Key: key, Limit: runs.MaxPage, Recent: true})
 	})
 	return page.Runs, err
 }

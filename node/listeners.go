@@ -27,6 +27,7 @@ import (
 	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/gateway"
 	"github.com/coordd/coordd/transport/server"
@@ -253,18 +254,31 @@ func (ls *listeners) listenAdmin() error {
 			ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
 		) (any, error) {
 			resp, err := handle(ctx, req)
-			server.LogAdmin(ls.log, "socket", path, info.FullMethod, req, err)
+			if info.FullMethod != coorddv1.Coordd_Status_FullMethodName {
+				server.LogAdmin(ls.log, "socket", path, info.FullMethod, req, err)
+			}
 			return resp, err
 		}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),
 	)
 	adminv1.RegisterAdminServer(ls.socket, ls.admin)
+	coorddv1.RegisterCoorddServer(ls.socket, clusterIDServer{local: ls.local})
 	ls.loops.Go(func() {
 		if err := ls.socket.Serve(listener); err != nil && ls.ctx.Err() == nil {
 			ls.log.Error("admin socket failed", "err", err)
 		}
 	})
 	return nil
+}
+
+// clusterIDServer lets an admin command verify the cluster. Its status has only the ID.
+type clusterIDServer struct {
+	coorddv1.UnimplementedCoorddServer
+	local *localMember
+}
+
+func (s clusterIDServer) Status(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+	return &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Cluster: s.local.identity().Cluster.String()}}, nil
 }
 
 func (ls *listeners) drills() drillv1.DrillServer {

@@ -2,7 +2,6 @@ package transport
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -26,8 +25,8 @@ type addrCheck struct {
 }
 
 // CheckAddrs returns an error that matches leases.ErrInvalid if the configured addresses lead to several clusters
-// that could grant a lease, and DialConfig.Cluster does not choose one. Call it after the first response: it then
-// asks only the addresses that are not those of known members. It ignores any that do not respond within 1s.
+// that could grant a lease, and DialConfig.Cluster does not choose one. It asks the
+// addresses that are not those of known members, so it costs least after the first response. It ignores any that do not respond within 1s.
 //
 // All calls share one check. A call that has waited a quarter of ctx's time for it returns nil.
 func (c *Conn) CheckAddrs(ctx context.Context) error {
@@ -90,20 +89,16 @@ func (c *Conn) compareClusters() error {
 // and does not serve, like one that is left from a replaced cluster.
 func (c *Conn) clusterAt(ctx context.Context, addr string) string {
 	c.mu.Lock()
-	pinned, failure := c.pinned, c.unreachableError(addr)
-	known, isNew := c.leadsToMember(addr), c.links[addr] == nil
+	pinned, known := c.pinned, c.leadsToMember(addr)
 	c.mu.Unlock()
 	if known {
 		return pinned.String()
 	}
-	if errors.Is(failure, leases.ErrUnavailable) {
-		return ""
-	}
-	l, err := c.acquireLink(addr)
+	l, err := c.newLink(addr) // after an outage, an existing one fails at once until it dials again
 	if err != nil {
 		return ""
 	}
-	defer c.releaseLink(l, isNew)
+	defer l.close()
 	if r, _ := c.nodeStatus(ctx, l, ""); r.GetCluster().GetServing() || r.GetCluster().GetLeader() != "" {
 		return r.GetCluster().GetCluster()
 	}

@@ -73,7 +73,7 @@ func (c runBackend) List(ctx context.Context, r runs.ListRequest) (page runs.Pag
 	req := &coorddv1.ListRunsRequest{
 		Lease: r.Lease, Key: r.Key, After: r.After, Limit: uint32(r.Limit), Recent: r.Recent,
 	}
-	long := r.Key == "" && !r.Recent // the node reads hundreds of registers
+	long := r.Key == "" // the node reads hundreds of registers
 	err = c.callAnyNode(ctx, anyNodeCall{timeout: completeReadTimeout, long: long, final: isFinalForRead, call: func(
 		ctx context.Context, l *link,
 	) error {

@@ -48,6 +48,8 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 		view, ok := clusterStatus(t, s.all())
 		return ok && view.Leader == s.name(next)
 	})
+	wantFailure(t, command(t, "transfer-leadership", s.name(leader), "--data-dir", s.data(removed),
+		"--cluster-id", strings.Repeat("1", 32)), cli.ExitUsage, "wrong cluster")
 	wantFailure(t, command(t, "transfer-leadership", "n9", "--data-dir", s.data(removed)), cli.ExitUsage,
 		`"n9"`, "[n1 n2 n3]")
 	wantFailure(t,

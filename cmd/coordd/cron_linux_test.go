@@ -322,7 +322,7 @@ func TestCronCountsAttemptsOfAllSchedulers(t *testing.T) {
 	dir := t.TempDir()
 	launch(t, "cron", "unsaved", "* * * * * *", "--addr", addr, "--checkpoint-dir", dir, "--",
 		"dd", "if=/dev/zero", "of="+dir+"/large", "bs=1M", "count=2").
-		waitOutput("can run only on this host: run unsaved: final state", time.Minute)
+		waitOutput("later keys need its state: run unsaved: final state", time.Minute)
 	if got := command(t, "runs", "list", "unsaved", "--addr", addr); !strings.Contains(got.stdout, "state not saved") {
 		t.Errorf("got %+v, want a run whose state is not saved", got)
 	}
@@ -347,7 +347,7 @@ func TestAddressesOfTwoClustersDoNotRepeatAKey(t *testing.T) {
 	}
 	for _, got := range []result{
 		run("--addr", both), command(t, "cron", "job", "@yearly", "--addr", both, "--", "env"),
-		command(t, "lease", "acquire", "job", "--addr", both),
+		command(t, "lease", "acquire", "job", "--addr", both), command(t, "runs", "clear", "job", "key", "--addr", both),
 	} {
 		if got.code != cli.ExitUsage || got.stdout != "" || !strings.Contains(got.stderr, "2 clusters") {
 			t.Errorf("got %+v, want code %d and no run", got, cli.ExitUsage)

@@ -33,7 +33,7 @@ type Job struct {
 	// is running or completed.
 	Overdue bool `json:"overdue"`
 	// Recent has the latest runs and missed times, with the latest first. Only the latest attempt has
-	// a label and host in its owner.
+	// a label and host in its owner, and a run with unsaved state.
 	Recent []Run `json:"recent"`
 	// Now is the cluster's time when SetSchedule began. It is zero if the member does not report it.
 	Now time.Time `json:"-"`
@@ -85,10 +85,21 @@ func DescribeOffset(ahead time.Duration) string {
 	return fmt.Sprint(ahead.Round(time.Second), " ahead of")
 }
 
-// Failing reports whether the latest attempt that has ended failed, was interrupted or left its state unsaved.
+// Failing reports whether the latest attempt that has ended failed or was interrupted, or the latest success left its
+// state unsaved.
 func (j Job) Failing() bool {
 	r, ok := j.lastEnded()
-	return ok && (r.Outcome != Completed || r.Unsaved())
+	return ok && r.Outcome != Completed || LastCompleted(j.Recent).Unsaved()
+}
+
+// LastCompleted returns the completed run with the highest token, or a zero Run.
+func LastCompleted(all []Run) (last Run) {
+	for _, r := range all {
+		if r.Outcome == Completed && r.Token > last.Token {
+			last = r
+		}
+	}
+	return last
 }
 
 // lastEnded returns the latest run that has an attempt that has ended.
@@ -108,9 +119,9 @@ func (j Job) Warning() string {
 			"give all of its schedulers the same one, or it may run at the times of both",
 			j.Lease, j.Schedule, j.OtherSchedule)
 	}
-	if r, _ := j.lastEnded(); r.Unsaved() {
+	if r := LastCompleted(j.Recent); r.Unsaved() {
 		return fmt.Sprintf("job %q completed key %q without saving its final state, so it can continue only from "+
-			"that run's directory; see CoorddJobFailing in the runbook", j.Lease, r.Key)
+			"the --checkpoint-dir of %v; see CoorddJobFailing in the runbook", j.Lease, r.Key, r.Owner)
 	}
 	return ""
 }

@@ -118,8 +118,7 @@ type ListRequest struct {
 	Key   string // if set, only this key
 	After string // Next of the previous page
 	Limit int    // 1 to MaxPage
-	// Recent allows a list of only the runs in Job.Recent, without missed times. That takes two reads of the arbiter
-	// instead of hundreds.
+	// Recent adds the job's latest runs to that of Key, for two more reads of the arbiter. Older members ignore it.
 	Recent bool
 }
 

@@ -25,12 +25,12 @@ var (
 type StaleError struct {
 	Lease string
 	Token tokens.Token // the rejected token
-	Known tokens.Token // the latest known token; 0 if the lease was never granted
+	Known tokens.Token // the latest known token; 0 if there is none, as after a takeover
 }
 
 func (e *StaleError) Error() string {
 	if e.Known == 0 {
-		return fmt.Sprintf("%v: lease %q was never granted token %v", ErrStale, e.Lease, e.Token)
+		return fmt.Sprintf("%v: lease %q has no known grant with token %v", ErrStale, e.Lease, e.Token)
 	}
 	return fmt.Sprintf("%v %v for lease %q: the latest token is %v", ErrStale, e.Token, e.Lease, e.Known)
 }

@@ -363,7 +363,7 @@ def test_stays_with_one_cluster(cluster: Cluster, proxy: Proxy, name: str, monke
         assert not cluster.lease(name)["held"]
 
         client = coordd.Client(f"{cluster.addr},{other}")
-        client._transport._unchecked.clear()  # as if the other cluster were silent at first
+        client._transport._address_check._unchecked.clear()  # as if the other cluster were silent at first
         client.run(name, ran.append, key="key")
         client._transport._preferred = client._transport._configured[-1]  # as after a failover
         assert client.run(name, ran.append, key="key").skipped

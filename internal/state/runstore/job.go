@@ -71,17 +71,34 @@ func (j *job) add(r runs.Run) {
 	}
 	slices.SortStableFunc(j.Recent, func(a, b record) int { return latestFirst(a.run(), b.run()) })
 	j.trim(runs.MaxRecent)
-	latest := j.latestToken()
+	latest, unsaved := j.latestToken(), j.unsaved()
 	for i := range j.Recent {
-		if old := &j.Recent[i]; old.Token < latest {
+		if old := &j.Recent[i]; old.Token < latest && old.Key != unsaved.Key {
 			old.Outcome = ended(old.run()).Outcome
 			old.Owner.Label, old.Owner.Host, old.Owner.PID = "", "", 0
 		}
 	}
 }
 
+// runs returns the recent runs. The result is not nil.
+func (j *job) runs() []runs.Run {
+	all := make([]runs.Run, len(j.Recent))
+	for i, r := range j.Recent {
+		all[i] = r.run()
+	}
+	return all
+}
+
+// unsaved returns the latest success if it left its state unsaved, or else a zero run.
+func (j *job) unsaved() runs.Run {
+	if r := runs.LastCompleted(j.runs()); r.Unsaved() {
+		return r
+	}
+	return runs.Run{}
+}
+
 // trim keeps the first n runs, and the one that completed the latest work. Manual runs and backfills would
-// otherwise hide that one from a new schedule.
+// otherwise hide that one from a new schedule. It also keeps the unsaved one, which the next run must find.
 func (j *job) trim(n int) {
 	if len(j.Recent) <= n {
 		return
@@ -100,11 +117,13 @@ func (j *job) trim(n int) {
 			latest, keep = at, i
 		}
 	}
-	if !latest.IsZero() && keep >= n {
-		j.Recent[n] = j.Recent[keep]
-		n++
+	unsaved, kept := j.unsaved(), j.Recent[:n]
+	for i := n; i < len(j.Recent); i++ {
+		if !latest.IsZero() && i == keep || j.Recent[i].Key == unsaved.Key {
+			kept = append(kept, j.Recent[i])
+		}
 	}
-	j.Recent = j.Recent[:n]
+	j.Recent = kept
 }
 
 func (j *job) latestToken() (token uint64) {
@@ -258,10 +277,7 @@ func (j *job) overdue(s *runs.Schedule, now time.Time) bool {
 func (j *job) view(lease string, now time.Time) runs.Job {
 	v := runs.Job{
 		Lease: lease, Schedule: j.Schedule, Since: toTime(j.Since), DueAtChange: toTime(j.DueAtChange),
-		LastSuccess: toTime(j.LastSuccess), Recent: []runs.Run{}, Now: now,
-	}
-	for _, r := range j.Recent {
-		v.Recent = append(v.Recent, r.run())
+		LastSuccess: toTime(j.LastSuccess), Recent: j.runs(), Now: now,
 	}
 	s := parse(j.Schedule)
 	if s == nil {
@@ -275,5 +291,8 @@ func (j *job) view(lease string, now time.Time) runs.Job {
 	v.Recent = append(v.Recent, j.missed(v.Recent, now, now, time.Time{}, runs.MaxRecent)...)
 	slices.SortStableFunc(v.Recent, latestFirst)
 	v.Recent = v.Recent[:min(len(v.Recent), runs.MaxRecent)]
+	if r := j.unsaved(); r.Unsaved() && !slices.Contains(v.Recent, r) {
+		v.Recent[runs.MaxRecent-1] = r // it explains the missed times
+	}
 	return v
 }

@@ -81,6 +81,26 @@ func TestUnsavedStateShowsUntilItIsSaved(t *testing.T) {
 	}
 }
 
+func TestUnsavedBackfillStaysAmongTheRecentRuns(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	hour := func(n int) string {
+		return runs.ScheduledKey(f.Store.now().Truncate(time.Hour).Add(time.Duration(-n) * time.Hour))
+	}
+	for n := range runs.MaxRecent {
+		f.complete(t, hour(n))
+	}
+	h := f.grant(hour(runs.MaxRecent))
+	f.Start(ctx, h, false)
+	f.Finish(ctx, h, 1, runs.Result{ExitCode: runs.ExitUnsaved})
+	page, err := f.List(ctx, runs.ListRequest{Lease: h.Name, Key: "next", Limit: runs.MaxPage, Recent: true})
+	if last := runs.LastCompleted(page.Runs); err != nil || last.Key != h.Key || !last.Unsaved() {
+		t.Errorf("got %v, %v, want the unsaved run", last, err)
+	}
+	if job := f.schedule(t, "* * * * *"); !job.Failing() || !strings.Contains(job.Warning(), h.Key) {
+		t.Errorf("got %+v, want a failing job with a warning", job)
+	}
+}
+
 func TestJobSummary(t *testing.T) {
 	f, ctx := newFixture(), t.Context()
 	midnight := f.now

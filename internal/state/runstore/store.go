@@ -342,20 +342,8 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 
 // loadRuns returns the runs that req selects, in any order and from all pages.
 func (s *Store) loadRuns(ctx context.Context, req runs.ListRequest) (found []runs.Run, err error) {
-	switch {
-	case req.Key != "":
-		b, err := s.load(ctx, req.Lease, bucketOf(req.Key))
-		if r := b.get(req.Key); r.Attempt > 0 {
-			found = append(found, r)
-		}
-		return found, err
-	case req.Recent:
-		j, _, err := s.loadJob(ctx, req.Lease)
-		s.checkRunning(ctx, req.Lease, &j)
-		for _, r := range j.Recent {
-			found = append(found, r.run())
-		}
-		return found, err
+	if req.Key != "" {
+		return s.loadKey(ctx, req)
 	}
 	if err := s.enterList(ctx, s.runLists, arbiterqueue.Normal); err != nil {
 		return nil, err
@@ -365,6 +353,20 @@ func (s *Store) loadRuns(ctx context.Context, req runs.ListRequest) (found []run
 		return nil, err
 	}
 	return s.addMissed(ctx, req, found)
+}
+
+// loadKey is loadRuns for a request with a key.
+func (s *Store) loadKey(ctx context.Context, req runs.ListRequest) (found []runs.Run, err error) {
+	b, err := s.load(ctx, req.Lease, bucketOf(req.Key))
+	if r := b.get(req.Key); r.Attempt > 0 {
+		found = append(found, r)
+	}
+	if err != nil || !req.Recent {
+		return found, err
+	}
+	j, _, err := s.loadJob(ctx, req.Lease)
+	s.checkRunning(ctx, req.Lease, &j)
+	return append(found, slices.DeleteFunc(j.runs(), func(r runs.Run) bool { return r.Key == req.Key })...), err
 }
 
 // cursor returns a string that sorts as r does.

@@ -16,7 +16,7 @@ from ._lease import Lease, run_blocking
 from ._request import Json
 from ._run import ActiveRun, Run, check_asynchronous, check_finished, check_key
 from ._signals import StopSignals
-from ._threads import TICK, now
+from ._threads import TICK, now, uses_gevent
 from ._transport import Transport, log
 
 T = TypeVar("T")
@@ -114,7 +114,7 @@ class Holder:
             lease = Lease(self._transport, self._name, self._ttl, self._owner, self._wait_until, self._check_canceled)
             self._lease, self._granted = lease, False
             if lease._acquire():
-                self._transport.check_addresses(self._check_canceled)
+                self._transport.check_addresses(None if uses_gevent() else lease._idle, self._check_canceled)
                 self._check_canceled()
                 self._granted = True
                 return lease

@@ -65,6 +65,7 @@ class Member:
         self.cluster = cluster  # set if it was discovered; every connection must then verify it
         self.listed = bool(cluster)  # the cluster lists this address, so it is not a load balancer
         self.node = ""  # its name, if it is listed
+        self.has_served = False  # a call has succeeded there
         self._ips: list[str] = []  # from the last lookup, in the order in which to try them
         self._resolving = 0  # the ID of the process during a lookup
 

@@ -2,7 +2,9 @@
 
 import _thread
 import atexit
+import collections
 import contextlib
+import math
 import os
 import queue
 import signal
@@ -84,6 +86,7 @@ class GeventThreads:
                 sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
                 self.running.discard(run)
 
+        _ = sys.modules["gevent"].get_hub().resolver  # two threads that load it at once stall for a second
         self.running.add(run)
         try:
             sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(run, ())
@@ -125,3 +128,46 @@ def spawn(target: Callable[[], None]) -> None:
         gevent_threads.start(run)
     else:
         threading.Thread(target=run, name="coordd", daemon=True).start()
+
+
+discovering: dict[object, float] = {}  # for each thread of in_background, until when to wait for it
+exiting: collections.deque[int] = collections.deque(maxlen=64)  # see note_exit
+
+
+def note_exit() -> None:
+    """Record that this thread is about to end. It then takes OpenSSL's locks, to free its state there."""
+    if sys.platform == "linux" and not uses_gevent():
+        exiting.append(threading.get_native_id())
+
+
+def await_discovery() -> None:
+    """Give handshakes and threads a moment to end. An exit during one can crash, and a fork can inherit its locks."""
+    deadline = time.monotonic() + 1
+    while time.monotonic() < min(deadline, max(list(discovering.values()), default=0)):
+        time.sleep(0.005)
+    for thread in list(exiting):
+        while time.monotonic() < deadline and os.path.exists(f"/proc/self/task/{thread}"):
+            time.sleep(0.001)
+    exiting.clear()
+
+
+atexit.register(await_discovery)
+if sys.platform != "win32":
+    os.register_at_fork(before=await_discovery, after_in_child=discovering.clear)
+
+
+def in_background(work: Callable[[], None], awaited: float = math.inf) -> None:
+    """Run work in a thread that await_discovery waits for in its first seconds. Without a free thread, skip it."""
+
+    def run() -> None:
+        try:
+            work()
+        finally:
+            note_exit()
+            discovering.pop(run, None)
+
+    discovering[run] = time.monotonic() + awaited
+    try:
+        spawn(run)
+    except RuntimeError:
+        discovering.pop(run, None)

@@ -1,25 +1,20 @@
 """Calls with failover between members."""
 
-import atexit
 import contextlib
-import copy
-import functools
 import json
 import logging
 import math
-import os
 import queue
 import random
-import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from ._addresses import AddressCheck, has_leader
 from ._errors import AccessDenied, Error, Held, LeaseLost, Unavailable
 from ._request import ClusterPin, Connection, Json, Member, Request
 from ._standby import Standby
-from ._threads import TICK, gevent_threads, now, spawn
+from ._threads import TICK, gevent_threads, in_background, now, note_exit
 from ._tls import Credentials
 
 log = logging.getLogger("coordd")
@@ -37,39 +32,8 @@ MAX_REFUSED_BACKOFF = 30.0  # with less, refused clients would cost a member mor
 WARN_AFTER, WARN_EVERY = 2.0, 60.0
 DISCOVER_EVERY = 30.0
 MAX_DISCOVERED = 16
-CHECK_TIMEOUT = 1.0  # short, because a job waits for it while a site is silent
 # These succeed only in the cluster that granted the lease, so a member need not name it.
 HOLDER_PATHS = {"/v1/renew", "/v1/reclaim", "/v1/release", "/v1/run/start", "/v1/run/finish", "/v1/checkpoint/put"}
-
-discovering: dict[object, float] = {}  # for each thread of in_background, until when to wait for it
-
-
-def await_discovery() -> None:
-    """Give handshakes a moment to end. An exit during one can crash, and a fork can inherit its locks."""
-    deadline = time.monotonic() + 1
-    while time.monotonic() < min(deadline, max(list(discovering.values()), default=0)):
-        time.sleep(0.005)
-
-
-atexit.register(await_discovery)
-if sys.platform != "win32":
-    os.register_at_fork(before=await_discovery, after_in_child=discovering.clear)
-
-
-def in_background(work: Callable[[], None], awaited: float = math.inf) -> None:
-    """Run work in a thread that await_discovery waits for in its first seconds. Without a free thread, skip it."""
-
-    def run() -> None:
-        try:
-            work()
-        finally:
-            discovering.pop(run, None)
-
-    discovering[run] = time.monotonic() + awaited
-    try:
-        spawn(run)
-    except RuntimeError:
-        discovering.pop(run, None)
 
 
 def busy_members(pending: list[Request], resend_after: float, patient: bool) -> list[Member]:
@@ -104,14 +68,14 @@ def is_denial(err: Error) -> bool:
 
 def is_stranger(request: Request) -> bool:
     """Report whether a response may be from another cluster, which denies an unknown client without naming itself."""
-    return not (request.member.listed or request.connection and request.connection.cluster)
+    return not (request.member.listed or request.member.has_served or request.connection and request.connection.cluster)
 
 
 def is_served(path: str, result: Json | Error) -> bool:
-    """Report whether a result shows a working cluster. A member that is left from a replaced one has a status too."""
+    """Report whether a result shows a working cluster."""
     if isinstance(result, Error):
         return isinstance(result, (Held, LeaseLost))
-    return path != "/v1/status" or any(result.get("cluster", {}).get(field) for field in ("leader", "serving"))
+    return path != "/v1/status" or has_leader(result)
 
 
 def relevance(err: Error) -> int:
@@ -140,9 +104,7 @@ class Transport:
         self._credentials = credentials
         self._preferred = self._configured[0]  # the member to try first
         self._has_worked = False
-        # The addresses that may still turn out to lead to another cluster, and those that did.
-        self._unchecked = set(self._configured if len(addresses) > 1 and not cluster else [])
-        self._foreign: list[Member] = []
+        self._address_check = AddressCheck([] if cluster else self._configured, credentials, timeout)
 
     def call(
         self,
@@ -252,7 +214,7 @@ class Transport:
                 else:
                     continue
                 if not isinstance(result, Error):
-                    self._preferred, self._has_worked = request.member, True
+                    self._preferred, self._has_worked, request.member.has_served = request.member, True, True
                     if refusals:
                         self.start_discovery()
                     return Response(result, request.sent)
@@ -311,7 +273,10 @@ class Transport:
             return
 
         def send(timeout: float, wait: bool) -> None:
-            deliver((request, request.send(path, body, timeout, wait)))
+            result = request.send(path, body, timeout, wait)
+            if wait:
+                note_exit()
+            deliver((request, result))
 
         try:
             threading.Thread(target=send, args=(self.timeout, True), name="coordd", daemon=True).start()
@@ -358,34 +323,14 @@ class Transport:
                 self._discover(idle)
             except Exception as err:
                 log.debug("cannot discover members: %s", err)
-                if isinstance(err, AccessDenied):
-                    self._unchecked.clear()
-                else:
+                if not isinstance(err, AccessDenied):
                     self._discover_at = now() + SLOW_RESPONSE
 
         in_background(run)
 
-    def check_addresses(self, check: Callable[[], object]) -> None:
-        """Raise if the addresses lead to two clusters. The first call waits briefly for the discovery to find out."""
-        deadline = time.monotonic() + min(CHECK_TIMEOUT, self.timeout / 4)
-        while self._unchecked and not self._foreign and time.monotonic() < deadline:
-            check()
-            time.sleep(0.002)
-        self._unchecked.clear()
-        if self._foreign:
-            raise Error(
-                f"the addresses lead to two clusters, at {self._preferred} and {self._foreign[0]}, so a job could "
-                "run in each; list the addresses of only one, or set cluster_id",
-                "INVALID",
-            )
-
-    def _check_address(self, member: Member, cluster: str) -> None:
-        unpinned = copy.copy(member)
-        unpinned.pin = ClusterPin()
-        status = Request(unpinned, self._credentials).send("/v1/status", None, CHECK_TIMEOUT)
-        if not isinstance(status, Error) and is_served("/v1/status", status):
-            self._foreign += [member] if status["cluster"].get("cluster") != cluster else []
-        self._unchecked.discard(member)
+    def check_addresses(self, idle: list[Connection] | None, check: Callable[[], object]) -> None:
+        """Raise if the addresses lead to two clusters. Call it after a grant."""
+        self._address_check.run(self._preferred, idle, check)
 
     def new_standby(self, primary: list[Connection]) -> Standby:
         return Standby(primary, self._credentials)
@@ -415,11 +360,6 @@ class Transport:
             found = listed.pop(str(member), None)
             member.listed, member.node = found is not None, found.node if found else ""
         self._sites = {m["name"]: m["site"] for m in status["cluster"]["members"] if m["reachable"]}
-        for member in list(self._unchecked):
-            if member.listed or member is self._preferred:
-                self._unchecked.discard(member)
-            else:
-                in_background(functools.partial(self._check_address, member, cluster), awaited=TICK)
         for member in listed.values():
             gevent_threads.check()
             if not isinstance(Request(member, self._credentials).send("/healthz", None, SLOW_RESPONSE), Error):

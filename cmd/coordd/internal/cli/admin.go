@@ -43,7 +43,7 @@ func (f *AdminFlags) Register(fs *pflag.FlagSet, timeout time.Duration) {
 	fs.StringVar(&f.dataDir, "data-dir", "", "data `directory` of any member on this machine")
 	fs.StringVar(&f.socket, "admin-socket", "", "admin socket `file` (default: "+node.AdminSocketName+" in --data-dir)")
 	fs.Var(&f.addrs, "addr", "members to call over TLS, if there is no --data-dir or --admin-socket")
-	fs.Var(&f.cluster, clusterFlag, "with --addr, call only members of this cluster")
+	fs.Var(&f.cluster, clusterFlag, "call only a member of this cluster")
 	f.tls.Register(fs)
 	fs.DurationVar(&f.Timeout, "timeout", timeout, "time limit for the operation")
 }
@@ -93,7 +93,24 @@ func (f *AdminFlags) Run(ctx context.Context, call func(context.Context, adminv1
 	if err != nil {
 		return err
 	}
+	if err := f.checkAddrs(ctx); err != nil {
+		return err
+	}
 	return f.retry(ctx, conns, call)
+}
+
+// checkAddrs keeps a command from acting on whichever of two clusters responds first.
+func (f *AdminFlags) checkAddrs(ctx context.Context) error {
+	if f.isLocal() {
+		return nil
+	}
+	remote := ClientFlags{Addrs: f.addrs, Timeout: f.Timeout, cluster: f.cluster, tls: f.tls}
+	conn, err := remote.Dial()
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return CheckAddrs(ctx, conn)
 }
 
 func (f *AdminFlags) retry(
@@ -106,7 +123,8 @@ func (f *AdminFlags) retry(
 	for tries, pause := 1, MinRetryDelay; ; tries, pause = tries+1, min(2*pause, MaxRetryDelay) {
 		conn := firstReady(ctx, conns)
 		err := f.verifyCluster(ctx, conn)
-		if err == nil {
+		verified := err == nil
+		if verified {
 			err = call(ctx, adminv1.NewAdminClient(conn))
 		}
 		conns = append(conns[1:], conns[0]) // that member may be cut off from the leader
@@ -114,7 +132,7 @@ func (f *AdminFlags) retry(
 		case errors.Is(err, transport.ErrTLS):
 			mismatch = errs.Advise(err, "check the certificate, key and CA on both sides")
 		case errors.Is(err, leases.ErrWrongCluster):
-			mismatch = errs.Errorf(leases.ErrUnavailable, "%v; check --addr and --%s", err, clusterFlag)
+			mismatch = errs.Errorf(leases.ErrUnavailable, "%v; check the member and --%s", err, clusterFlag)
 			err = mismatch
 		default:
 			onlyMismatches = false
@@ -131,7 +149,8 @@ func (f *AdminFlags) retry(
 			return Exit(ExitUnavailable, fmt.Errorf("%w: no response within %v; run coordd status before retrying",
 				leases.ErrUnknownOutcome, f.Timeout))
 		case errors.Is(err, leases.ErrNoQuorum) || errors.Is(err, leases.ErrNotLeader) ||
-			errors.Is(err, leases.ErrUnavailable) && (f.RetryUnavailable || late || tries < len(conns)):
+			errors.Is(err, leases.ErrUnavailable) && (f.RetryUnavailable || late || tries < len(conns)) ||
+			!verified && tries < len(conns): // another cluster may deny the status
 			if !Sleep(ctx, pause) {
 				return Exit(ExitUnavailable, fmt.Errorf("%w: %w", err, timeoutError(f.Timeout, "--timeout")))
 			}
@@ -141,10 +160,10 @@ func (f *AdminFlags) retry(
 	}
 }
 
-// verifyCluster checks a remote member against --cluster-id.
+// verifyCluster checks a member against --cluster-id.
 func (f *AdminFlags) verifyCluster(ctx context.Context, conn *grpc.ClientConn) error {
 	want := leases.ID(f.cluster)
-	if want.IsZero() || f.isLocal() {
+	if want.IsZero() {
 		return nil
 	}
 	resp, err := coorddv1.NewCoorddClient(conn).Status(ctx, &coorddv1.StatusRequest{})
@@ -154,7 +173,7 @@ func (f *AdminFlags) verifyCluster(ctx context.Context, conn *grpc.ClientConn) e
 		return err
 	}
 	switch got, err := leases.ParseID(resp.GetCluster().GetCluster()); {
-	case err != nil:
+	case err != nil || got.IsZero():
 		return &leases.UnavailableError{Reason: "the member has not joined a cluster yet"}
 	case got != want:
 		return &leases.WrongClusterError{Want: want, Got: got}

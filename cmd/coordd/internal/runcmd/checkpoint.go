@@ -125,17 +125,22 @@ func (j *job) openSaver(ctx context.Context, c *client.Client, lease *client.Lea
 	return s, nil
 }
 
-// saveFinal saves the directory after the command has exited, before the lease is released.
-func (j *job) saveFinal(s *saver) error {
+// saveFinal calls save after the command has exited. If the run completes its key, later keys depend on that state,
+// so only a repeated signal ends the call.
+func (j *job) saveFinal(s *saver, completes bool, timeout time.Duration, save func(context.Context) error) (err error) {
 	if s == nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeoutCause(context.Background(), finalSaveTimeout,
-		fmt.Errorf("timed out after %v", finalSaveTimeout))
+	ctx, cancel := context.WithTimeoutCause(context.Background(), timeout, fmt.Errorf("timed out after %v", timeout))
 	defer cancel()
-	sig, err := j.interruptible(ctx, s.saveFinal)
-	j.stopping = j.stopping || sig != 0
-	j.interrupted = j.interrupted || sig == unix.SIGINT
+	if completes {
+		err = j.untilRepeatedSignal(ctx, "saving the final state first; repeat the signal to give up", save)
+	} else {
+		var sig syscall.Signal
+		sig, err = j.interruptible(ctx, save)
+		j.stopping = j.stopping || sig != 0
+		j.interrupted = j.interrupted || sig == unix.SIGINT
+	}
 	if err != nil {
 		err = fmt.Errorf("run %s: final state of %s is not saved: %w", j.name, j.dir.path, err)
 	}

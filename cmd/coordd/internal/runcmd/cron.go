@@ -94,7 +94,7 @@ func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
 			lastWarning = warning
 		}
 		var listed runs.Job
-		err := s.setSchedule(ctx, func(ctx context.Context) (err error) {
+		err := s.callBeforeStart(ctx, func(ctx context.Context) (err error) {
 			listed, err = c.SetSchedule(ctx, s.name, s.schedule.Schedule)
 			return err
 		})
@@ -166,7 +166,7 @@ func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.
 	case t.outcome == completed, t.outcome == skipped:
 		s.plan.finish(due)
 		if t.outcome == completed && code == cli.ExitUnsaved {
-			s.warnf("cron %s: completed key %q, but later keys can run only on this host: %s",
+			s.warnf("cron %s: completed key %q, but later keys need its state: %s",
 				s.name, s.once.key, cli.OneLine(t.err))
 		} else if t.outcome == completed {
 			s.infof("cron %s: completed key %q", s.name, s.once.key)

@@ -44,9 +44,10 @@ type job struct {
 	path    string   // the command's executable
 	connEnv []string // see cli.ClientFlags.Env
 	signals chan os.Signal
-	disk    diskCalls // a saver uses it while there is one
-	attempt runs.Run  // with --once
-	waitEnd time.Time // when --wait ends for the current term
+	disk    diskCalls  // a saver uses it while there is one
+	attempt runs.Run   // with --once
+	recent  []runs.Run // see readRuns
+	waitEnd time.Time  // when --wait ends for the current term
 	// startAttempt, if set, replaces Client.StartRun.
 	startAttempt func(context.Context, *client.Client, *client.Lease) (runs.Run, bool, error)
 	backend      leases.Backend // nil without a connection of its own
@@ -54,6 +55,7 @@ type job struct {
 	connected     bool        // a serving node has been found
 	accepted      atomic.Bool // an acquire was queued or granted, so the flags suited the cluster's settings
 	stopping      bool        // a signal asked the job to stop
+	hurried       bool        // a repeated signal has ended a step after the command
 	signaled      bool        // the last command got a signal that may have made it stop early
 	interrupted   bool        // by Ctrl-C
 	leaveToExpire bool        // the lease is left to expire instead of being released
@@ -152,7 +154,9 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 	if j.elect {
 		j.infof("run %s: elected with token %v", j.name, lease.Token())
 	}
-	if j.isCompleted(c, lease) {
+	if isCompleted, err := j.readRuns(c, lease); err != nil {
+		return j.failedToStart(lease, err)
+	} else if isCompleted {
 		return term{outcome: skipped, err: j.skipError()}
 	}
 	s, err := j.restore(c, lease)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -51,17 +52,20 @@ func (f *onceFlags) validate(elect bool, given func(flag string) bool) error {
 	return runs.ValidateKey(f.key) // an unset shell variable must not turn the check off
 }
 
-// isCompleted reports whether the key is known to be completed, so that no directory is restored for
-// nothing. startRun makes the decision that counts.
-func (j *job) isCompleted(c *client.Client, lease *client.Lease) bool {
-	b, err := c.Runs()
-	if j.once.key == "" || j.dir.path == "" || err != nil {
-		return false
+// readRuns reads the runs that a restore depends on. It reports whether the key is known to be completed, so that no
+// directory is restored for nothing. startRun makes the decision that counts.
+func (j *job) readRuns(c *client.Client, lease *client.Lease) (isCompleted bool, err error) {
+	if j.once.key == "" || j.dir.path == "" {
+		return false, nil
 	}
-	ctx, cancel := cli.WithTimeout(lease.Context(), cli.AnyReadTimeout)
+	ctx, cancel := j.withWait(lease.Context())
 	defer cancel()
-	page, err := b.List(ctx, runs.ListRequest{Lease: j.name, Key: j.once.key, Limit: 1})
-	return err == nil && len(page.Runs) == 1 && page.Runs[0].Outcome == runs.Completed && j.skip(page.Runs[0])
+	err = j.callBeforeStart(ctx, func(ctx context.Context) (err error) {
+		j.recent, err = c.RecentRuns(ctx, j.name, j.once.key)
+		return err
+	})
+	i := slices.IndexFunc(j.recent, func(r runs.Run) bool { return r.Key == j.once.key && r.Outcome == runs.Completed })
+	return err == nil && i >= 0 && j.skip(j.recent[i]), err
 }
 
 func (j *job) skip(completed runs.Run) bool {
@@ -146,17 +150,28 @@ func (j *job) onceEnv() []string {
 // save that fails, because a crash would then repeat the key. It outlasts an outage, so the save is retried after it.
 func (j *job) saveAndFinish(c *client.Client, lease *client.Lease, s *saver, r supervisor.Result) (outcome, error) {
 	defer s.close()
-	saveErr := j.saveFinal(s)
-	outcome, recordErr := j.finishRun(c, lease, r, saveErr == nil)
-	if saveErr != nil && j.once.key != "" {
+	exit, _ := j.classify(r)
+	completes := j.once.key != "" && exit == 0 && !j.signaled && !r.CutShort
+	saveErr := j.saveFinal(s, completes, finalSaveTimeout, s.saveFinal)
+	if saveErr != nil && completes {
 		s.markUnsaved()
 	}
-	if cli.Retryable(saveErr) && j.once.key != "" && outcome != interrupted && !j.stopping {
-		if saveErr = j.saveFinal(s); saveErr == nil && outcome == completed {
-			ctx, cancel := context.WithTimeout(context.Background(), finalSaveTimeout)
-			defer cancel()
-			_, _ = c.FinishRun(ctx, lease, j.attempt, runs.Result{}) // otherwise the next run saves it again
-		}
+	outcome, recordErr := j.finishRun(c, lease, r, saveErr == nil)
+	if saveErr == nil || j.once.key == "" || outcome == interrupted || j.hurried {
+		return outcome, errors.Join(saveErr, recordErr)
+	}
+	if cli.Retryable(saveErr) && (completes || !j.stopping) {
+		saveErr = j.saveFinal(s, completes, finalSaveTimeout, s.saveFinal)
+	}
+	if outcome == completed && !j.hurried && lease.Err() != nil && problemOf(saveErr) == problemUnconfirmed {
+		saveErr = j.saveFinal(s, true, newLeaseTimeout, func(ctx context.Context) error {
+			return s.saveUnderNewLease(ctx, c)
+		})
+	}
+	if outcome == completed && saveErr == nil {
+		ctx, cancel := context.WithTimeout(context.Background(), finalSaveTimeout)
+		defer cancel()
+		_, _ = c.FinishRun(ctx, lease, j.attempt, runs.Result{}) // otherwise the next run may have to save it again
 	}
 	return outcome, errors.Join(saveErr, recordErr)
 }
@@ -203,33 +218,37 @@ func (j *job) recordResult(c *client.Client, lease *client.Lease, result runs.Re
 	if j.once.key == "" {
 		return nil
 	}
-	ctx, cancel := context.WithCancelCause(context.Background())
-	defer cancel(nil)
-	done := make(chan error, 1)
-	go func() {
-		done <- reportIfSlow(ctx, func(ctx context.Context) error {
+	key := j.once.key
+	defer context.AfterFunc(lease.Context(), func() {
+		j.warnf("run %s: lease lost; still trying to record the result, unless another run starts key %q first",
+			j.name, key)
+	})()
+	warning := fmt.Sprintf("recording the result first; repeat the signal to give up, and key %q may run again", key)
+	err := j.untilRepeatedSignal(context.Background(), warning, func(ctx context.Context) error {
+		return reportIfSlow(ctx, func(ctx context.Context) error {
 			_, err := c.FinishRun(ctx, lease, j.attempt, result)
 			return err
 		}, func(err error) {
 			j.warnf("run %s: %s; keeping the lease and retrying until it is recorded", j.name, cli.OneLine(err))
 		})
-	}()
-	var firstSignal time.Time
-	for lost := lease.Done(); ; {
+	})
+	if err != nil {
+		return fmt.Errorf("run %s: the result may not be recorded, so the next run of this key may be a retry: %w",
+			j.name, err)
+	}
+	return nil
+}
+
+// untilRepeatedSignal runs do. At a termination signal it prints the warning, and at another it cancels do.
+func (j *job) untilRepeatedSignal(ctx context.Context, warning string, do func(context.Context) error) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	done := make(chan error, 1)
+	go func() { done <- do(ctx) }()
+	for firstSignal := (time.Time{}); ; {
 		select {
 		case err := <-done:
-			if err != nil {
-				err = fmt.Errorf(
-					"run %s: the result may not be recorded, so the next run of this key may be a retry: %w",
-					j.name,
-					err,
-				)
-			}
 			return err
-		case <-lost:
-			lost = nil
-			j.warnf("run %s: lease lost; still trying to record the result, unless another run starts key %q first",
-				j.name, j.once.key)
 		case sig := <-j.signals:
 			switch {
 			case sig == unix.SIGTSTP:
@@ -238,9 +257,9 @@ func (j *job) recordResult(c *client.Client, lease *client.Lease, result runs.Re
 			case firstSignal.IsZero():
 				firstSignal = time.Now()
 				j.stopOn(sig.(unix.Signal))
-				j.warnf("run %s: recording the result first; repeat the signal to give up, and key %q may run again",
-					j.name, j.once.key)
+				j.warnf("run %s: %s", j.name, warning)
 			case time.Since(firstSignal) > duplicateSignal:
+				j.hurried = true
 				cancel(&cli.SignalError{Signal: sig.(unix.Signal)})
 			}
 		}

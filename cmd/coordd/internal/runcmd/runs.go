@@ -152,6 +152,9 @@ time from before the loss run.`,
 			var view clearedView
 			var unknown error
 			err := op.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) (err error) {
+				if err := cli.CheckAddrs(ctx, c); err != nil {
+					return err
+				}
 				if view.Cleared, err = c.Runs().Clear(ctx, args[0], args[1]); errors.Is(err, leases.ErrUnknownOutcome) {
 					// a retry could clear a later run
 					unknown, err = errs.Advise(err, "check with coordd runs list"), nil

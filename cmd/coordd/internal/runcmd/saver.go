@@ -91,9 +91,6 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 	}
 	view, files := saved.View(), savedir.Files{}
 	s.checkpoint = saved
-	if resumed, err := s.resume(ctx, c, view.Winner); resumed || err != nil {
-		return err
-	}
 	if view.Winner != nil && !view.Winner.Value.Deleted {
 		// A read also returns unconfirmed writes. Leaving s.saved nil makes the first save write the
 		// value again, even if the command does not change it.
@@ -101,6 +98,9 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 			return cli.Exit(cli.ExitInternal, fmt.Errorf("version %v of checkpoint %q is not a saved directory: %w",
 				view.Winner.Dot, s.job.dir.key, err))
 		}
+	}
+	if resumed, err := s.resume(ctx, view.Winner, files); resumed || err != nil {
+		return err
 	}
 	if n := len(view.Others); n > 0 {
 		s.job.warnf(

@@ -58,7 +58,7 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 		return err
 	}
 	var listed runs.Job
-	err := j.setSchedule(limited, func(ctx context.Context) (err error) {
+	err := j.callBeforeStart(limited, func(ctx context.Context) (err error) {
 		j.once.key, listed, err = c.DueKey(ctx, j.name, j.schedule.Schedule, j.schedule.startedAt)
 		return err
 	})
@@ -72,8 +72,8 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 	return j.term(ctx, c).err
 }
 
-// setSchedule makes a call that records the schedule. It reports delays, and ends at a signal.
-func (j *job) setSchedule(ctx context.Context, call func(context.Context) error) error {
+// callBeforeStart makes a call that retries until ctx ends. It reports delays, and ends at a signal.
+func (j *job) callBeforeStart(ctx context.Context, call func(context.Context) error) error {
 	sig, err := j.interruptible(ctx, func(ctx context.Context) error {
 		return reportIfSlow(ctx, call, func(err error) { j.infof("run %s: %s; retrying", j.name, cli.OneLine(err)) })
 	})

@@ -34,6 +34,7 @@ type outageJob struct {
 	script                string // the job's command
 	startDown, finishDown atomic.Bool
 	oldMember, savesDown  atomic.Bool
+	failedSaves           atomic.Int64
 	holder                atomic.Pointer[runs.Holder] // of the latest call that failed
 	session               leases.ID                   // of the job's client
 	ended                 chan term
@@ -86,6 +87,7 @@ func (o *outageJob) Checkpoints() checkpoints.Backend {
 
 func (c outageCheckpoints) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
 	if c.o.savesDown.Load() {
+		c.o.failedSaves.Add(1)
 		return peers.Receipt{}, errArbiterDown
 	}
 	return c.Backend.Put(ctx, p, want)
@@ -237,6 +239,9 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.start(name, "--once next --wait forever --checkpoint-dir "+elsewhere)
 			o.want(notStarted, cli.ExitStateLost)
 
+			o.start(name, "--once next --checkpoint-key other --checkpoint-dir "+here)
+			o.want(notStarted, cli.ExitStateLost)
+
 			o.script = "exit 3"
 			o.start(name, "--once next --checkpoint-dir "+here)
 			o.want(failed, 3)
@@ -249,13 +254,55 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.script = "cd " + dir + " && echo first >cursor && sleep 0.5 && head -c 2000000 /dev/zero >large"
 			o.start(name, "--checkpoint-dir "+dir)
 			o.want(completed, cli.ExitUnsaved)
-			o.script = "test ! -e " + dir + "/large"
 			o.start(name, "--once next --checkpoint-dir "+dir)
 			o.want(notStarted, cli.ExitStateLost)
+			for _, file := range []string{"large", "cursor"} {
+				if err := os.Remove(filepath.Join(dir, file)); err != nil {
+					o.t.Fatal(err)
+				}
+			}
+			o.start(name, "--once next --checkpoint-dir "+dir)
+			o.want(notStarted, cli.ExitStateLost)
+			o.script = "grep -q first " + dir + "/cursor"
 			o.start(name, "--once next --restore any --checkpoint-dir "+dir)
 			o.want(completed, 0)
 			o.start(name, "--once third --checkpoint-dir "+o.t.TempDir())
 			o.want(completed, 0)
+		},
+		"final-save-outlasts-a-signal": func(o *outageJob, name string) {
+			o.savesDown.Store(true)
+			o.finishDown.Store(true)
+			o.start(name, "--checkpoint-dir "+o.t.TempDir())
+			o.await("keeping the lease")
+			o.job.signals <- unix.SIGTERM
+			o.await("recording the result first")
+			failed := o.failedSaves.Load()
+			o.finishDown.Store(false)
+			for tick := time.Tick(10 * time.Millisecond); o.failedSaves.Load() == failed; <-tick {
+				if len(o.ended) > 0 {
+					o.t.Fatal("the save was not retried")
+				}
+			}
+			o.job.signals <- unix.SIGTERM
+			o.await("saving the final state first")
+			o.savesDown.Store(false)
+			o.want(completed, 0)
+			o.wantRecord(false)
+		},
+		"final-save-after-a-lost-lease": func(o *outageJob, name string) {
+			o.savesDown.Store(true)
+			o.finishDown.Store(true)
+			o.start(name, "--ttl 9s --checkpoint-dir "+o.t.TempDir())
+			o.await("keeping the lease")
+			o.endLease()
+			o.await("lease lost; still trying")
+			if err := ready.Run(o.t.Context(), name, func(context.Context) error { return nil }); err != nil {
+				o.t.Fatal(err) // it makes the job's token stale
+			}
+			o.savesDown.Store(false)
+			o.finishDown.Store(false)
+			o.want(completed, 0)
+			o.wantRecord(false)
 		},
 		"final-save-fails-at-old-member": func(o *outageJob, name string) {
 			o.savesDown.Store(true)

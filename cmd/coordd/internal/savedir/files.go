@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"slices"
 	"strings"
 
 	"github.com/coordd/coordd/internal/binenc"
@@ -51,7 +52,8 @@ func (f Files) Encode() ([]byte, error) {
 		b = binary.AppendUvarint(b, uint64(file.Mode))
 		b = binenc.AppendBytes(b, file.Data)
 		if len(b) > MaxBytes {
-			return nil, tooLarge()
+			largest := slices.MaxFunc(f, func(a, b File) int { return len(a.Data) - len(b.Data) })
+			return nil, tooLarge(largest.Name, int64(len(largest.Data)))
 		}
 	}
 	return b, nil
@@ -61,8 +63,9 @@ func tooMany() error {
 	return fmt.Errorf("directory has more than %d files; keep only the files needed to resume", maxFiles)
 }
 
-func tooLarge() error {
-	return fmt.Errorf("directory is larger than %d bytes; keep only the files needed to resume", MaxBytes)
+func tooLarge(largest string, size int64) error {
+	return fmt.Errorf("directory is larger than %d bytes, and %s has %d; keep only the files needed to resume",
+		MaxBytes, largest, size)
 }
 
 // validate checks a file's name and mode, and that the name sorts after the previous one.

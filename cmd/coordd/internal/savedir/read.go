@@ -1,6 +1,7 @@
 package savedir
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -44,7 +45,8 @@ func (d *Dir) List() (Listing, error) {
 	total := int64(0)
 	for _, e := range l.entries {
 		if total += e.size; total > MaxBytes {
-			return Listing{}, tooLarge()
+			largest := slices.MaxFunc(l.entries, func(a, b entry) int { return cmp.Compare(a.size, b.size) })
+			return Listing{}, tooLarge(largest.name, largest.size)
 		}
 	}
 	return l, nil

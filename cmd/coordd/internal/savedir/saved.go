@@ -6,18 +6,20 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"encoding/hex"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
 	"os"
+	"slices"
 )
 
 // Names of this package's own files. They start with a dot, so they are never saved.
 const (
 	savedName    = ".coordd-saved"     // digests of the files last saved or restored
 	markerName   = ".coordd-restoring" // exists while the directory may be inconsistent
-	unsavedName  = ".coordd-unsaved"   // has the token of a run whose final state is only in this directory
+	unsavedName  = ".coordd-unsaved"   // see Unsaved
 	tempName     = ".coordd-aside"     // the file being written
 	probeName    = ".coordd-probe"
 	backupPrefix = ".before-" // followed by a token; holds unsaved files after a restore
@@ -79,9 +81,15 @@ func (d *Dir) readDigests() (saved []digest) {
 	return saved
 }
 
-// MarkUnsaved syncs the files, and records that they are the final state of the run with this token. The next
-// Restore removes the mark.
-func (d *Dir) MarkUnsaved(token string) error {
+// Unsaved describes the final state of a run, which is only in the directory.
+type Unsaved struct {
+	Token      string   `json:"token"`
+	Checkpoint string   `json:"checkpoint"` // the name that it belongs under
+	Files      []string `json:"files"`      // the names when the run ended
+}
+
+// MarkUnsaved syncs the files, and records them as the final state of a run. The next Restore removes the mark.
+func (d *Dir) MarkUnsaved(token, checkpoint string) error {
 	names, err := d.names(noLimit)
 	for _, name := range names {
 		f, _, openErr := d.open(name)
@@ -92,18 +100,28 @@ func (d *Dir) MarkUnsaved(token string) error {
 	if err = errors.Join(err, d.sync("")); err != nil {
 		return err
 	}
-	return errors.Join(d.write(File{Name: unsavedName, Mode: 0o600, Data: []byte(token)}, true), d.sync(""))
+	data, _ := json.Marshal(Unsaved{token, checkpoint, names}) // it has only strings
+	return errors.Join(d.write(File{Name: unsavedName, Mode: 0o600, Data: data}, true), d.sync(""))
 }
 
-// IsUnsaved reports whether the directory has the mark of MarkUnsaved with this token.
-func (d *Dir) IsUnsaved(token string) bool {
+// Unsaved returns the mark of MarkUnsaved, which is zero if there is none. It also returns those of its files that
+// have been removed since.
+func (d *Dir) Unsaved() (mark Unsaved, removed []string, err error) {
 	f, _, err := d.open(unsavedName)
-	if err != nil {
-		return false
+	if errors.Is(err, fs.ErrNotExist) {
+		return mark, nil, nil
+	} else if err != nil {
+		return mark, nil, err
 	}
 	defer f.Close()
-	data, err := io.ReadAll(io.LimitReader(f, int64(len(token))+1))
-	return err == nil && string(data) == token
+	if json.NewDecoder(f).Decode(&mark) != nil {
+		return Unsaved{}, nil, nil
+	}
+	names, err := d.names(noLimit)
+	return mark, slices.DeleteFunc(slices.Clone(mark.Files), func(name string) bool {
+		_, found := slices.BinarySearch(names, name)
+		return found
+	}), err
 }
 
 // remove removes a file if it exists.

@@ -585,7 +585,7 @@ type ListRunsRequest struct {
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`        // optional; selects one run
 	After         string                 `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`    // next of the previous page
 	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`   // 1 to 5000; 0: 100
-	Recent        bool                   `protobuf:"varint,5,opt,name=recent,proto3" json:"recent,omitempty"` // only the runs that the list of jobs has, which is much faster
+	Recent        bool                   `protobuf:"varint,5,opt,name=recent,proto3" json:"recent,omitempty"` // with key, also lists the latest runs of other keys
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

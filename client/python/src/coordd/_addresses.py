@@ -1,0 +1,67 @@
+"""The check for addresses that lead to two clusters, as in transport/check_addrs.go."""
+
+import contextlib
+import copy
+import functools
+import time
+from collections.abc import Callable, Sequence
+
+from ._errors import Error
+from ._request import CLUSTER_HEADER, ClusterPin, Connection, Json, Member, Request
+from ._threads import TICK, in_background
+from ._tls import Credentials
+
+CHECK_TIMEOUT = 1.0  # short, because a job waits for it while a site is silent
+
+
+def has_leader(status: Json) -> bool:
+    """Report whether a status shows a working cluster. A member that is left from a replaced one has a status too."""
+    return any(status.get("cluster", {}).get(field) for field in ("leader", "serving"))
+
+
+class AddressCheck:
+    """Runs once for a client. Threads change its fields atomically, so it needs no lock."""
+
+    def __init__(self, members: Sequence[Member], credentials: Credentials | None, timeout: float) -> None:
+        self._credentials, self._timeout = credentials, min(CHECK_TIMEOUT, timeout / 4)
+        self._unchecked = set(members if len(members) > 1 else [])
+        self._started = False
+        self._error = ""
+
+    def run(self, served_by: Member, idle: list[Connection] | None, check: Callable[[], object]) -> None:
+        """Raise if an address leads to another cluster than served_by. It may borrow a connection from idle."""
+        deadline = time.monotonic() + self._timeout
+        if self._unchecked and not self._started:
+            self._started = True
+            self._start(served_by, idle)
+        while self._unchecked and not self._error and time.monotonic() < deadline:
+            check()
+            time.sleep(0.002)
+        self._unchecked.clear()
+        if self._error:
+            raise Error(self._error, "INVALID")
+
+    def _start(self, served_by: Member, idle: list[Connection] | None) -> None:
+        own = {str(served_by)} | {str(m) for m in self._unchecked if m.listed}
+        if any(str(m) not in own for m in self._unchecked):  # this request spares the members a handshake each
+            status = Request(served_by, self._credentials, idle).send("/v1/status", None, self._timeout / 2)
+            for entry in [] if isinstance(status, Error) else status.get("cluster", {}).get("members", []):
+                with contextlib.suppress(ValueError):  # it has no address yet
+                    own.add(str(Member(entry["address"], self._credentials is not None)))
+        cluster = served_by.pin.headers.get(CLUSTER_HEADER)
+        for member in list(self._unchecked):
+            if str(member) in own or not cluster:
+                self._unchecked.discard(member)
+            else:
+                in_background(functools.partial(self._compare, member, served_by, cluster), awaited=TICK)
+
+    def _compare(self, member: Member, served_by: Member, cluster: str) -> None:
+        unpinned = copy.copy(member)
+        unpinned.pin = ClusterPin()
+        status = Request(unpinned, self._credentials).send("/v1/status", None, CHECK_TIMEOUT)
+        if not isinstance(status, Error) and has_leader(status) and (other := status["cluster"]["cluster"]) != cluster:
+            self._error = (
+                f"the addresses lead to two clusters ({cluster} at {served_by.describe()} and {other} at "
+                f"{member.describe()}), so a job could run in each; list only one, or choose one with cluster_id"
+            )
+        self._unchecked.discard(member)
