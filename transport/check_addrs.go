@@ -25,8 +25,8 @@ type addrCheck struct {
 }
 
 // CheckAddrs returns an error that matches leases.ErrInvalid if the configured addresses lead to several clusters
-// that could grant a lease, and DialConfig.Cluster does not choose one. It asks the
-// addresses that are not those of known members, so it costs least after the first response. It ignores any that do not respond within 1s.
+// that could grant a lease, and DialConfig.Cluster does not choose one. Call it after the first response: it then
+// asks only the addresses that are not those of known members. It ignores any that do not respond within 1s.
 //
 // All calls share one check. A call that has waited a quarter of ctx's time for it returns nil.
 func (c *Conn) CheckAddrs(ctx context.Context) error {

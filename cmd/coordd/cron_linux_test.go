@@ -322,7 +322,7 @@ func TestCronCountsAttemptsOfAllSchedulers(t *testing.T) {
 	dir := t.TempDir()
 	launch(t, "cron", "unsaved", "* * * * * *", "--addr", addr, "--checkpoint-dir", dir, "--",
 		"dd", "if=/dev/zero", "of="+dir+"/large", "bs=1M", "count=2").
-		waitOutput("later keys need its state: run unsaved: final state", time.Minute)
+		waitOutput("with an error: run unsaved: final state", time.Minute)
 	if got := command(t, "runs", "list", "unsaved", "--addr", addr); !strings.Contains(got.stdout, "state not saved") {
 		t.Errorf("got %+v, want a run whose state is not saved", got)
 	}

@@ -12,6 +12,7 @@ from ._threads import TICK, in_background
 from ._tls import Credentials
 
 CHECK_TIMEOUT = 1.0  # short, because a job waits for it while a site is silent
+STATUS_TIMEOUT = 3.0  # a timeout closes the borrowed connection
 
 
 def has_leader(status: Json) -> bool:
@@ -33,7 +34,7 @@ class AddressCheck:
         deadline = time.monotonic() + self._timeout
         if self._unchecked and not self._started:
             self._started = True
-            self._start(served_by, idle)
+            in_background(functools.partial(self._start, served_by, idle), awaited=TICK)  # a credential file may hang
         while self._unchecked and not self._error and time.monotonic() < deadline:
             check()
             time.sleep(0.002)
@@ -44,7 +45,7 @@ class AddressCheck:
     def _start(self, served_by: Member, idle: list[Connection] | None) -> None:
         own = {str(served_by)} | {str(m) for m in self._unchecked if m.listed}
         if any(str(m) not in own for m in self._unchecked):  # this request spares the members a handshake each
-            status = Request(served_by, self._credentials, idle).send("/v1/status", None, self._timeout / 2)
+            status = Request(served_by, self._credentials, idle).send("/v1/status", None, STATUS_TIMEOUT)
             for entry in [] if isinstance(status, Error) else status.get("cluster", {}).get("members", []):
                 with contextlib.suppress(ValueError):  # it has no address yet
                     own.add(str(Member(entry["address"], self._credentials is not None)))

@@ -123,6 +123,7 @@ def spawn(target: Callable[[], None]) -> None:
         if sys.platform != "win32":  # the application may have made SIGPIPE fatal
             signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])
         target()
+        note_exit()
 
     if uses_gevent():
         gevent_threads.start(run)
@@ -163,7 +164,7 @@ def in_background(work: Callable[[], None], awaited: float = math.inf) -> None:
         try:
             work()
         finally:
-            note_exit()
+            note_exit()  # before await_discovery stops waiting
             discovering.pop(run, None)
 
     discovering[run] = time.monotonic() + awaited

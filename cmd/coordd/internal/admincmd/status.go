@@ -55,10 +55,8 @@ NAME, it acts as coordd lease get.`,
 				}
 				if mixed := cli.CheckAddrs(ctx, c); mixed != nil {
 					cause, next := errs.Split(mixed)
-					view.verdict.Problems = append(
-						view.verdict.Problems,
-						&coorddv1.Problem{Cause: cause, NextStep: next},
-					)
+					view.verdict.Problems = append(view.verdict.Problems,
+						&coorddv1.Problem{Cause: cause, NextStep: next})
 				}
 				return nil
 			})

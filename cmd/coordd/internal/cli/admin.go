@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"net"
 	"path/filepath"
+	"sync"
 	"syscall"
 	"time"
 
@@ -93,24 +94,7 @@ func (f *AdminFlags) Run(ctx context.Context, call func(context.Context, adminv1
 	if err != nil {
 		return err
 	}
-	if err := f.checkAddrs(ctx); err != nil {
-		return err
-	}
 	return f.retry(ctx, conns, call)
-}
-
-// checkAddrs keeps a command from acting on whichever of two clusters responds first.
-func (f *AdminFlags) checkAddrs(ctx context.Context) error {
-	if f.isLocal() {
-		return nil
-	}
-	remote := ClientFlags{Addrs: f.addrs, Timeout: f.Timeout, cluster: f.cluster, tls: f.tls}
-	conn, err := remote.Dial()
-	if err != nil {
-		return err
-	}
-	defer conn.Close()
-	return CheckAddrs(ctx, conn)
 }
 
 func (f *AdminFlags) retry(
@@ -119,12 +103,15 @@ func (f *AdminFlags) retry(
 	ctx, cancel := context.WithTimeout(ctx, f.Timeout)
 	defer cancel()
 	var mismatch error // it says more than a member that is down
-	onlyMismatches := true
+	onlyMismatches, checkAddrs := true, sync.OnceValue(func() error { return f.checkAddrs(ctx) })
 	for tries, pause := 1, MinRetryDelay; ; tries, pause = tries+1, min(2*pause, MaxRetryDelay) {
 		conn := firstReady(ctx, conns)
 		err := f.verifyCluster(ctx, conn)
 		verified := err == nil
 		if verified {
+			if err := checkAddrs(); err != nil {
+				return err
+			}
 			err = call(ctx, adminv1.NewAdminClient(conn))
 		}
 		conns = append(conns[1:], conns[0]) // that member may be cut off from the leader
@@ -160,16 +147,38 @@ func (f *AdminFlags) retry(
 	}
 }
 
-// verifyCluster checks a member against --cluster-id.
+// mayMix reports whether the command could act on whichever of two clusters responds first.
+func (f *AdminFlags) mayMix() bool {
+	return !f.isLocal() && len(f.addrs) > 1 && leases.ID(f.cluster).IsZero()
+}
+
+// checkAddrs follows the first response. During an outage it would find nothing.
+func (f *AdminFlags) checkAddrs(ctx context.Context) error {
+	if !f.mayMix() {
+		return nil
+	}
+	conn, err := (&ClientFlags{Addrs: f.addrs, Timeout: f.Timeout, tls: f.tls}).Dial()
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return CheckAddrs(ctx, conn)
+}
+
+// verifyCluster gets a response from a member if its cluster matters, and checks that against --cluster-id.
 func (f *AdminFlags) verifyCluster(ctx context.Context, conn *grpc.ClientConn) error {
 	want := leases.ID(f.cluster)
-	if want.IsZero() {
+	if want.IsZero() && !f.mayMix() {
 		return nil
 	}
 	resp, err := coorddv1.NewCoorddClient(conn).Status(ctx, &coorddv1.StatusRequest{})
-	if errors.Is(err, leases.ErrUnknownOutcome) { // the command itself was not sent
+	switch {
+	case errors.Is(err, leases.ErrUnknownOutcome): // the command itself was not sent
 		return errs.Errorf(leases.ErrUnavailable, "the member did not return its status")
-	} else if err != nil {
+	case err != nil && f.isLocal() && conn.GetState() == connectivity.Ready:
+		return Usagef("the member cannot verify --%s (%v); upgrade it, or unset the flag and %s",
+			clusterFlag, err, EnvName(clusterFlag))
+	case err != nil || want.IsZero():
 		return err
 	}
 	switch got, err := leases.ParseID(resp.GetCluster().GetCluster()); {

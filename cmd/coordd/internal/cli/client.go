@@ -78,6 +78,18 @@ func CheckAddrs(ctx context.Context, b leases.Backend) error {
 	return nil
 }
 
+// CheckAddrsFirst is CheckAddrs for a command whose first call changes something. It waits for a response, because
+// the check finds nothing during an outage.
+func (c *ClientFlags) CheckAddrsFirst(ctx context.Context, conn *transport.Conn) error {
+	if len(c.Addrs) == 1 || !leases.ID(c.cluster).IsZero() {
+		return nil
+	}
+	if _, err := conn.Status(ctx, ""); err != nil {
+		return err
+	}
+	return CheckAddrs(ctx, conn)
+}
+
 // warningHandler prints the messages of warnings like a command's own.
 type warningHandler struct{ w io.Writer }
 

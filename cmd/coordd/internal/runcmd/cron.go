@@ -166,7 +166,7 @@ func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.
 	case t.outcome == completed, t.outcome == skipped:
 		s.plan.finish(due)
 		if t.outcome == completed && code == cli.ExitUnsaved {
-			s.warnf("cron %s: completed key %q, but later keys need its state: %s",
+			s.warnf("cron %s: completed key %q with an error: %s",
 				s.name, s.once.key, cli.OneLine(t.err))
 		} else if t.outcome == completed {
 			s.infof("cron %s: completed key %q", s.name, s.once.key)

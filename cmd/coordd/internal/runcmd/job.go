@@ -19,7 +19,9 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
@@ -56,6 +58,7 @@ type job struct {
 	accepted      atomic.Bool // an acquire was queued or granted, so the flags suited the cluster's settings
 	stopping      bool        // a signal asked the job to stop
 	hurried       bool        // a repeated signal has ended a step after the command
+	firstSignal   time.Time   // in those steps
 	signaled      bool        // the last command got a signal that may have made it stop early
 	interrupted   bool        // by Ctrl-C
 	leaveToExpire bool        // the lease is left to expire instead of being released
@@ -170,6 +173,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		}
 		return term{outcome: skipped, err: j.skipError()}
 	}
+	s.mark((*savedir.Dir).Mark) // the disk may hang when the final save fails
 	s.start()
 	result, startTime, err := j.execute(c, lease)
 	s.stop()
@@ -204,7 +208,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 
 // failedToStart returns the term for an error between the grant and the command's start.
 func (j *job) failedToStart(lease *client.Lease, err error) term {
-	transient := cli.Retryable(err) || errors.Is(err, leases.ErrNotHeld) || lease.Err() != nil
+	transient := cli.Retryable(err) || errs.IsAny(err, leases.ErrNotHeld, errUnsavedElsewhere) || lease.Err() != nil
 	return term{err: err, last: j.stopping || !transient, failed: true}
 }
 

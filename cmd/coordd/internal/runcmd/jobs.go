@@ -91,7 +91,7 @@ first, or its next run adds it again. Its completed keys stay completed.`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return op.PrintCall(cmd, func(ctx context.Context, c *transport.Conn) (cli.Document, error) {
-				if err := cli.CheckAddrs(ctx, c); err != nil {
+				if err := op.CheckAddrsFirst(ctx, c); err != nil {
 					return nil, err
 				}
 				removed, err := c.Runs().RemoveJob(ctx, args[0])

@@ -14,6 +14,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -154,24 +155,15 @@ func (j *job) saveAndFinish(c *client.Client, lease *client.Lease, s *saver, r s
 	completes := j.once.key != "" && exit == 0 && !j.signaled && !r.CutShort
 	saveErr := j.saveFinal(s, completes, finalSaveTimeout, s.saveFinal)
 	if saveErr != nil && completes {
-		s.markUnsaved()
+		s.mark((*savedir.Dir).MarkUnsaved)
 	}
 	outcome, recordErr := j.finishRun(c, lease, r, saveErr == nil)
-	if saveErr == nil || j.once.key == "" || outcome == interrupted || j.hurried {
-		return outcome, errors.Join(saveErr, recordErr)
-	}
-	if cli.Retryable(saveErr) && (completes || !j.stopping) {
-		saveErr = j.saveFinal(s, completes, finalSaveTimeout, s.saveFinal)
-	}
-	if outcome == completed && !j.hurried && lease.Err() != nil && problemOf(saveErr) == problemUnconfirmed {
-		saveErr = j.saveFinal(s, true, newLeaseTimeout, func(ctx context.Context) error {
-			return s.saveUnderNewLease(ctx, c)
-		})
-	}
-	if outcome == completed && saveErr == nil {
-		ctx, cancel := context.WithTimeout(context.Background(), finalSaveTimeout)
-		defer cancel()
-		_, _ = c.FinishRun(ctx, lease, j.attempt, runs.Result{}) // otherwise the next run may have to save it again
+	switch {
+	case saveErr == nil || j.once.key == "" || j.hurried:
+	case outcome == completed:
+		saveErr = j.saveLate(c, lease, s, saveErr)
+	case outcome == failed && cli.Retryable(saveErr) && !j.stopping:
+		saveErr = j.saveFinal(s, false, finalSaveTimeout, s.saveFinal)
 	}
 	return outcome, errors.Join(saveErr, recordErr)
 }
@@ -245,7 +237,7 @@ func (j *job) untilRepeatedSignal(ctx context.Context, warning string, do func(c
 	defer cancel(nil)
 	done := make(chan error, 1)
 	go func() { done <- do(ctx) }()
-	for firstSignal := (time.Time{}); ; {
+	for {
 		select {
 		case err := <-done:
 			return err
@@ -254,11 +246,11 @@ func (j *job) untilRepeatedSignal(ctx context.Context, warning string, do func(c
 			case sig == unix.SIGTSTP:
 				stopSelf()
 			case !cli.IsTermination(sig):
-			case firstSignal.IsZero():
-				firstSignal = time.Now()
+			case j.firstSignal.IsZero():
+				j.firstSignal = time.Now()
 				j.stopOn(sig.(unix.Signal))
 				j.warnf("run %s: %s", j.name, warning)
-			case time.Since(firstSignal) > duplicateSignal:
+			case time.Since(j.firstSignal) > duplicateSignal:
 				j.hurried = true
 				cancel(&cli.SignalError{Signal: sig.(unix.Signal)})
 			}

@@ -112,7 +112,10 @@ func splitArgs(fs *pflag.FlagSet, args []string) (name string, argv []string, er
 	name, argv = args[0], args[1:]
 	switch {
 	case fs.ArgsLenAtDash() != 0: // no -- has ended the flags yet
-		if err := fs.Parse(argv); err != nil {
+		if err := fs.ParseAll(argv, func(f *pflag.Flag, value string) error {
+			delete(f.Annotations, cli.SourceAnnotation) // it overrides the variable
+			return fs.Set(f.Name, value)
+		}); err != nil {
 			return "", nil, err
 		}
 		argv = fs.Args()

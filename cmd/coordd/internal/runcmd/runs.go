@@ -152,7 +152,7 @@ time from before the loss run.`,
 			var view clearedView
 			var unknown error
 			err := op.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) (err error) {
-				if err := cli.CheckAddrs(ctx, c); err != nil {
+				if err := op.CheckAddrsFirst(ctx, c); err != nil {
 					return err
 				}
 				if view.Cleared, err = c.Runs().Clear(ctx, args[0], args[1]); errors.Is(err, leases.ErrUnknownOutcome) {

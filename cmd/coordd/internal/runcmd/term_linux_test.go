@@ -235,19 +235,19 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.want(completed, cli.ExitUnsaved)
 			o.wantRecord(true)
 			o.savesDown.Store(false)
-			o.script = "grep -q first " + elsewhere + "/cursor"
-			o.start(name, "--once next --wait forever --checkpoint-dir "+elsewhere)
+			o.start(name, "--once next --checkpoint-dir "+elsewhere)
 			o.want(notStarted, cli.ExitStateLost)
-
 			o.start(name, "--once next --checkpoint-key other --checkpoint-dir "+here)
 			o.want(notStarted, cli.ExitStateLost)
 
+			standby := &outageJob{Node: n, t: o.t, session: leases.NewID(), ended: make(chan term, 1)}
+			standby.script = "grep -q first " + elsewhere + "/cursor"
+			standby.start(name, "--once next --wait forever --checkpoint-dir "+elsewhere)
+			standby.await("its final state is not saved")
 			o.script = "exit 3"
-			o.start(name, "--once next --checkpoint-dir "+here)
+			o.start(name, "--once next --wait forever --checkpoint-dir "+here)
 			o.want(failed, 3)
-			o.script = "grep -q first " + elsewhere + "/cursor"
-			o.start(name, "--once next --checkpoint-dir "+elsewhere)
-			o.want(completed, 0)
+			standby.want(completed, 0)
 		},
 		"final-state-too-large": func(o *outageJob, name string) {
 			dir := o.t.TempDir()
@@ -274,8 +274,6 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.finishDown.Store(true)
 			o.start(name, "--checkpoint-dir "+o.t.TempDir())
 			o.await("keeping the lease")
-			o.job.signals <- unix.SIGTERM
-			o.await("recording the result first")
 			failed := o.failedSaves.Load()
 			o.finishDown.Store(false)
 			for tick := time.Tick(10 * time.Millisecond); o.failedSaves.Load() == failed; <-tick {

@@ -1,6 +1,7 @@
 package runcmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,30 +19,86 @@ import (
 // A key can be completed although its final state is not saved. A later run that restored the checkpoint would repeat
 // that key's work. So it continues from the directory that has the state, and does not start anywhere else.
 
-// newLeaseTimeout limits saveUnderNewLease. It outlasts a grace period, and the TTL of the lost lease.
-const newLeaseTimeout = 2 * time.Minute
+// lateSaveTimeout limits each step that saves a completed key's state late. It outlasts a grace period, and the TTL of
+// a lost lease.
+const lateSaveTimeout = 2 * time.Minute
 
-// markUnsaved lets the next run continue from the directory. If that fails, the next run does not start.
-func (s *saver) markUnsaved() {
-	token, key := s.job.attempt.Token.String(), string(s.job.dir.key)
-	_ = s.job.disk.do(0, func() error { return s.dir.MarkUnsaved(token, key) })
+// errUnsavedElsewhere is worth a retry within --wait, because the host that has the state may still save it.
+var errUnsavedElsewhere = errs.Errorf(checkpoints.ErrStateLost, "the state is in another directory")
+
+// mark lets the next key continue from the directory, should this one leave its state unsaved. If that fails too, the
+// next key does not start. The saver must not be running.
+func (s *saver) mark(write func(*savedir.Dir, savedir.Mark) error) {
+	if s != nil && s.job.once.key != "" {
+		m := savedir.Mark{Token: s.job.attempt.Token.String(), Checkpoint: string(s.job.dir.key)}
+		_ = s.job.disk.do(0, func() error { return write(s.dir, m) })
+	}
+}
+
+// readMark reports whether the directory has the state of a run. See savedir.Dir.ReadMark for the other results.
+func (s *saver) readMark(r runs.Run) (here bool, checkpoint string, removed []string, _ error) {
+	var m savedir.Mark
+	var gone []string
+	if err := s.job.disk.do(0, func() (err error) { m, gone, err = s.dir.ReadMark(); return err }); err != nil {
+		return false, "", nil, err
+	}
+	return m.Token == r.Token.String(), m.Checkpoint, gone, nil
+}
+
+// saveLate follows the record of a completed key whose final save failed with err. It tries again, and corrects the
+// record if that succeeds.
+func (j *job) saveLate(c *client.Client, lease *client.Lease, s *saver, err error) error {
+	if errors.Is(err, errDiskHung) {
+		err = j.saveFinal(s, true, lateSaveTimeout, s.saveFinal)
+	} else if cli.Retryable(err) {
+		err = j.saveFinal(s, true, finalSaveTimeout, s.saveFinal)
+	}
+	if problemOf(err) == problemUnconfirmed && lease.Err() != nil && !j.hurried {
+		err = j.saveFinal(s, true, lateSaveTimeout, func(ctx context.Context) error {
+			return s.saveUnderNewLease(ctx, c)
+		})
+	}
+	if err != nil {
+		return err
+	}
+	return j.saveFinal(s, true, lateSaveTimeout, func(ctx context.Context) error {
+		_, err := c.FinishRun(ctx, lease, j.attempt, runs.Result{})
+		return err
+	})
 }
 
 // saveUnderNewLease saves the final state after the lease was lost. The directory may not outlive this process.
 func (s *saver) saveUnderNewLease(ctx context.Context, c *client.Client) error {
+	s.job.infof("run %s: acquiring the lease again, to save the final state of %s", s.job.name, s.job.dir.path)
+	for {
+		if err := s.tryNewLease(ctx, c); !cli.Retryable(err) || !cli.Sleep(ctx, saveRetryDelay) {
+			return err
+		}
+	}
+}
+
+func (s *saver) tryNewLease(ctx context.Context, c *client.Client) error {
 	j := s.job
-	j.infof("run %s: acquiring the lease again, to save the final state of %s", j.name, j.dir.path)
+	_ = j.disk.do(0, s.dir.Unlock) // the next holder may be waiting for it
 	lease, err := c.Acquire(ctx, j.name, client.WithTTL(j.ttl))
 	if err != nil {
 		return err
 	}
 	defer j.release(ctx, lease)
+	if err := s.lock(ctx); err != nil {
+		return err
+	}
 	saved, err := s.open(ctx, c, lease.Token(), lease.Proof())
 	if err != nil {
 		return err
 	}
-	if isLater(saved.View().Winner, j.attempt) {
-		return errors.New("a later run has saved its own")
+	recent, listErr := c.RecentRuns(ctx, j.name, j.once.key)
+	here, _, _, err := s.readMark(j.attempt)
+	if err := cmp.Or(listErr, err); err != nil {
+		return err
+	}
+	if !here || isLater(saved.View().Winner, j.attempt) || runs.LastCompleted(recent).Token > j.attempt.Token {
+		return errors.New("a later run has started")
 	}
 	s.checkpoint, s.saved = saved, nil
 	return s.saveFinal(ctx)
@@ -58,28 +115,22 @@ func (s *saver) resume(ctx context.Context, winner *checkpoints.Version, files s
 	if !run.Unsaved() || isLater(winner, run) {
 		return false, nil
 	}
-	var mark savedir.Unsaved
-	var removed []string
-	if err := j.disk.do(0, func() (err error) { mark, removed, err = s.dir.Unsaved(); return err }); err != nil {
+	here, checkpoint, removed, err := s.readMark(run)
+	if err != nil {
 		return false, err
 	}
-	here := mark.Token == run.Token.String()
 	lost := slices.IndexFunc(files, func(f savedir.File) bool { return slices.Contains(removed, f.Name) })
 	var cause, next string
+	kind := checkpoints.ErrStateLost
 	switch {
-	case here && mark.Checkpoint != string(j.dir.key):
-		return false, errs.Errorf(
-			checkpoints.ErrStateLost,
-			"it has the unsaved state of checkpoint %q; first run the job here with that --checkpoint-key",
-			mark.Checkpoint,
-		)
+	case here && checkpoint != string(j.dir.key):
+		return false, errs.Errorf(kind,
+			"it has the unsaved state of checkpoint %q; first run the job here with that --checkpoint-key", checkpoint)
 	case !here && winner == nil && j.dir.key != dirKey: // each run may have a checkpoint of its own
 		return false, nil
 	case !here:
-		cause, next = fmt.Sprintf(
-			"%v, but its final state is not saved",
-			run,
-		), "run the job in its --checkpoint-dir there"
+		cause = fmt.Sprintf("%v, but its final state is not saved", run)
+		kind, next = errUnsavedElsewhere, "run the job in its --checkpoint-dir there"
 	case lost >= 0:
 		cause, next = fmt.Sprintf("the unsaved state of key %q has lost %s", run.Key, files[lost].Name), "put it back"
 	default:
@@ -98,8 +149,7 @@ func (s *saver) resume(ctx context.Context, winner *checkpoints.Version, files s
 		cause, next = fmt.Sprintf("the final state of key %q still cannot be saved: %s", run.Key, reason), "fix that"
 	}
 	if j.dir.restore.Value != restoreAny {
-		return false, errs.Errorf(checkpoints.ErrStateLost,
-			"%s; %s, or run it once with --restore any, which may repeat work", cause, next)
+		return false, errs.Errorf(kind, "%s; %s, or run it once with --restore any, which may repeat work", cause, next)
 	}
 	j.warnf("run %s: starting from the last saved state, if there is any: %s", j.name, cause)
 	return false, nil

@@ -19,7 +19,7 @@ import (
 const (
 	savedName    = ".coordd-saved"     // digests of the files last saved or restored
 	markerName   = ".coordd-restoring" // exists while the directory may be inconsistent
-	unsavedName  = ".coordd-unsaved"   // see Unsaved
+	runName      = ".coordd-run"       // see Mark
 	tempName     = ".coordd-aside"     // the file being written
 	probeName    = ".coordd-probe"
 	backupPrefix = ".before-" // followed by a token; holds unsaved files after a restore
@@ -81,44 +81,47 @@ func (d *Dir) readDigests() (saved []digest) {
 	return saved
 }
 
-// Unsaved describes the final state of a run, which is only in the directory.
-type Unsaved struct {
+// Mark names the run whose state the directory has. The next Restore removes it.
+type Mark struct {
 	Token      string   `json:"token"`
-	Checkpoint string   `json:"checkpoint"` // the name that it belongs under
-	Files      []string `json:"files"`      // the names when the run ended
+	Checkpoint string   `json:"checkpoint"`      // the name that the state is saved under
+	Files      []string `json:"files,omitempty"` // see MarkUnsaved
 }
 
-// MarkUnsaved syncs the files, and records them as the final state of a run. The next Restore removes the mark.
-func (d *Dir) MarkUnsaved(token, checkpoint string) error {
-	names, err := d.names(noLimit)
-	for _, name := range names {
+// Mark records that a run is about to use the directory. It does not sync.
+func (d *Dir) Mark(m Mark) error { return d.writeMark(m, false) }
+
+func (d *Dir) writeMark(m Mark, sync bool) error {
+	data, _ := json.Marshal(m) // it has only strings
+	return d.write(File{Name: runName, Mode: 0o600, Data: data}, sync)
+}
+
+// MarkUnsaved is Mark for a final state that has no other copy. It syncs the files, and records their names.
+func (d *Dir) MarkUnsaved(m Mark) (err error) {
+	m.Files, err = d.names(noLimit)
+	for _, name := range m.Files {
 		f, _, openErr := d.open(name)
 		if openErr == nil { // a save reports the others
 			err = errors.Join(err, f.Sync(), f.Close(), d.step("synced "+name))
 		}
 	}
-	if err = errors.Join(err, d.sync("")); err != nil {
-		return err
-	}
-	data, _ := json.Marshal(Unsaved{token, checkpoint, names}) // it has only strings
-	return errors.Join(d.write(File{Name: unsavedName, Mode: 0o600, Data: data}, true), d.sync(""))
+	return errors.Join(err, d.writeMark(m, true), d.sync(""))
 }
 
-// Unsaved returns the mark of MarkUnsaved, which is zero if there is none. It also returns those of its files that
-// have been removed since.
-func (d *Dir) Unsaved() (mark Unsaved, removed []string, err error) {
-	f, _, err := d.open(unsavedName)
+// ReadMark returns the mark, which is zero if there is none, and those of its files that have been removed since.
+func (d *Dir) ReadMark() (m Mark, removed []string, err error) {
+	f, _, err := d.open(runName)
 	if errors.Is(err, fs.ErrNotExist) {
-		return mark, nil, nil
+		return m, nil, nil
 	} else if err != nil {
-		return mark, nil, err
+		return m, nil, err
 	}
 	defer f.Close()
-	if json.NewDecoder(f).Decode(&mark) != nil {
-		return Unsaved{}, nil, nil
+	if json.NewDecoder(f).Decode(&m) != nil {
+		return Mark{}, nil, nil
 	}
 	names, err := d.names(noLimit)
-	return mark, slices.DeleteFunc(slices.Clone(mark.Files), func(name string) bool {
+	return m, slices.DeleteFunc(slices.Clone(m.Files), func(name string) bool {
 		_, found := slices.BinarySearch(names, name)
 		return found
 	}), err
