@@ -43,8 +43,9 @@ class AddressCheck:
             raise Error(self._error, "INVALID")
 
     def _start(self, served_by: Member, idle: list[Connection] | None) -> None:
-        own = {str(served_by)} | {str(m) for m in self._unchecked if m.listed}
-        if any(str(m) not in own for m in self._unchecked):  # this request spares the members a handshake each
+        members = list(self._unchecked)  # other threads change the set
+        own = {str(served_by)} | {str(m) for m in members if m.listed}
+        if any(str(m) not in own for m in members):  # this request spares the members a handshake each
             status = Request(served_by, self._credentials, idle).send("/v1/status", None, STATUS_TIMEOUT)
             for entry in [] if isinstance(status, Error) else status.get("cluster", {}).get("members", []):
                 with contextlib.suppress(ValueError):  # it has no address yet
