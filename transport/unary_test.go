@@ -8,6 +8,7 @@ import (
 	"reflect"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -134,7 +135,12 @@ func TestUnaryCallsRoundTrip(t *testing.T) {
 
 func TestUnaryCallsReturnBackendErrors(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
-	b := &backend{}
+	var openErr, withdrawErr atomic.Pointer[error] // a failed acquire is withdrawn in the background
+	openErr.Store(new(error))
+	b := &backend{
+		open:     func(context.Context) error { return *openErr.Load() },
+		withdraw: func(context.Context, string, leases.ID) error { return *withdrawErr.Load() },
+	}
 	c := client(t, serve(t, b))
 	id := leases.NewID().String()
 	calls := map[string]func() error{
@@ -169,7 +175,7 @@ func TestUnaryCallsReturnBackendErrors(t *testing.T) {
 	}
 	fail := func(err error) {
 		b.acquire = func(context.Context, leases.AcquireRequest) (leases.Grant, error) { return leases.Grant{}, err }
-		b.withdraw = func(context.Context, string, leases.ID) error { return err }
+		withdrawErr.Store(&err)
 		b.renew = func(context.Context, []leases.Ref) ([]error, error) { return nil, err }
 		b.reclaim = func(context.Context, uint32, []leases.ReclaimRequest) ([]error, error) { return nil, err }
 		b.release = func(context.Context, leases.Ref) error { return err }
@@ -219,7 +225,7 @@ func TestUnaryCallsReturnBackendErrors(t *testing.T) {
 			t.Errorf("%s without a result: got %v, want an unknown outcome", name, err)
 		}
 	}
-	b.open = func(context.Context) error { return leases.ErrClosed }
+	openErr.Store(new(leases.ErrClosed))
 	for name, call := range calls {
 		if err := call(); !slices.Contains(reads, name) &&
 			(!errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "shutting down")) {
