@@ -34,17 +34,17 @@ func (c *Conn) CheckAddrs(ctx context.Context) error {
 		return nil
 	}
 	check := &c.addrCheck
+	select {
+	case <-check.done: // every acquire comes here
+		return check.err
+	default:
+	}
 	if !check.started.Swap(true) && c.enter() {
 		go func() {
 			defer c.running.Done()
 			check.err = c.compareClusters()
 			close(check.done)
 		}()
-	}
-	select {
-	case <-check.done:
-		return check.err
-	default:
 	}
 	if end, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc

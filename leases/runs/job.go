@@ -32,8 +32,8 @@ type Job struct {
 	// Overdue is set if a scheduled time is late (see Schedule.LatestLate), and neither it nor a later one
 	// is running or completed.
 	Overdue bool `json:"overdue"`
-	// Recent has the latest runs and missed times, with the latest first. Only the latest attempt has
-	// a label and host in its owner, and a run with unsaved state.
+	// Recent has the latest runs and missed times, with the latest first. Only the latest attempt and a run with
+	// unsaved state have a label and host in their owner.
 	Recent []Run `json:"recent"`
 	// Now is the cluster's time when SetSchedule began. It is zero if the member does not report it.
 	Now time.Time `json:"-"`

@@ -99,29 +99,21 @@ func (j *job) startRun(c *client.Client, lease *client.Lease) (execute bool, err
 	}
 	ctx, cancel := j.withWait(lease.Context())
 	defer cancel()
-	sig, err := j.interruptible(ctx, func(ctx context.Context) error {
-		return reportIfSlow(ctx, func(ctx context.Context) (err error) {
-			if j.startAttempt != nil {
-				j.attempt, execute, err = j.startAttempt(ctx, c, lease)
-			} else {
-				j.attempt, execute, err = c.StartRun(ctx, lease, j.once.key, j.once.noRetry)
-			}
-			return err
-		}, func(err error) { j.infof("run %s: %s; retrying", j.name, cli.OneLine(err)) })
+	err = j.callBeforeStart(ctx, func(ctx context.Context) (err error) {
+		if j.startAttempt != nil {
+			j.attempt, execute, err = j.startAttempt(ctx, c, lease)
+		} else {
+			j.attempt, execute, err = c.StartRun(ctx, lease, j.once.key, j.once.noRetry)
+		}
+		return err
 	})
-	if sig != 0 {
-		err = j.interruptedBeforeStart(sig)
-	}
 	c.AbandonRun(ctx, lease, j.once.key, err)
 	switch {
-	case sig != 0:
-		return false, err
 	case errors.Is(err, runs.ErrNotRetried):
-		return false, cli.Exit(cli.ExitNotRetried,
-			fmt.Errorf("run %s: %w; check its effects, then run coordd runs clear %s %s",
-				j.name, err, cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)))
+		return false, cli.Exit(cli.ExitNotRetried, fmt.Errorf("%w; check its effects, then run coordd runs clear %s %s",
+			err, cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)))
 	case err != nil:
-		return false, fmt.Errorf("run %s: %w", j.name, err)
+		return false, err
 	case !execute:
 		j.skip(j.attempt)
 	case j.attempt.Attempt > 1:

@@ -251,7 +251,10 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 		},
 		"final-state-too-large": func(o *outageJob, name string) {
 			dir := o.t.TempDir()
-			o.script = "cd " + dir + " && echo first >cursor && sleep 0.5 && head -c 2000000 /dev/zero >large"
+			o.script = "echo first >" + dir + "/cursor"
+			o.start(name, "--once earlier --checkpoint-dir "+dir)
+			o.want(completed, 0)
+			o.script = "head -c 2000000 /dev/zero >" + dir + "/large"
 			o.start(name, "--checkpoint-dir "+dir)
 			o.want(completed, cli.ExitUnsaved)
 			o.start(name, "--once next --checkpoint-dir "+dir)
