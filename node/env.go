@@ -33,6 +33,7 @@ type env struct {
 	clientCalls *arbiterqueue.Limiter // for every arbiter call that a client causes, except writes of leases
 
 	certificate atomic.Pointer[transport.CertificateStatus] // at the last poll, or nil
+	dataDirErr  atomic.Pointer[error]                       // likewise
 
 	ctx    context.Context // ends when the node stops
 	cancel context.CancelCauseFunc

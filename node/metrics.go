@@ -106,6 +106,8 @@ var statusMetrics = []statusMetric{
 		func(s Status) float64 { return boolValue(s.RenewErr == nil) }),
 	gauge("short_of_cpu", "1 if other programs starve this member of CPU.",
 		func(s Status) float64 { return boolValue(s.ShortOfCPU) }),
+	gauge("data_dir_usable", "0 if this member cannot open or change the files in its data directory.",
+		func(s Status) float64 { return boolValue(s.DataDirError == "") }),
 	gauge("certificate_expiry_timestamp_seconds",
 		"When the member's certificate or one of its CAs expires, in Unix time. 0 without TLS.",
 		func(s Status) float64 { return float64(max(s.CertificateExpiry.Unix(), 0)) }),

@@ -15,6 +15,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/version"
@@ -119,6 +120,9 @@ func (n *Node) start(ctx context.Context) error {
 	n.loops.Go(n.members.run)
 	n.loops.Go(n.links.run)
 	n.loops.Go(n.certificates.run)
+	if dir, onDisk := n.local.identities.(*identity.Dir); onDisk {
+		n.loops.Go(dataDirWatcher{n.env, dir.Touch}.run)
+	}
 	n.loops.Go(func() { n.cfg.Policy.Run(n.ctx, n.log) })
 	n.syncer.Run(&n.loops)
 	n.loops.Go(func() {

@@ -120,6 +120,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 		Clients:            uint32(p.gate.Clients.Here()),
 		ClientCapacity:     uint32(p.cfg.clientCapacity(p.cpus.Available())),
 		ShortOfCpu:         p.cpus.Short(),
+		DataDirError:       p.dataDirError(),
 		NowUnixMs:          p.wallTime().UnixMilli(),
 		AgreedUnixMs:       p.timeOfDay.agreedUnixMs(),
 		Settings:           p.cfg.sharedSettings(),

@@ -201,7 +201,7 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 		e.ClientCapacity, e.ShortOfCPU = int(resp.GetClientCapacity()), resp.GetShortOfCpu()
 		e.ArbiterRoundTrip = time.Duration(resp.GetArbiterRoundTripUs()) * time.Microsecond
 		e.ClockBase, e.AgreedClockBase = pr.baseOf(resp.GetNowUnixMs()), pr.baseOf(resp.GetAgreedUnixMs())
-		e.Settings = resp.GetSettings()
+		e.Settings, e.DataDirError = resp.GetSettings(), resp.GetDataDirError()
 		if resp.GetAcceptingEpoch() != 0 && resp.GetLeaderId() == e.ID {
 			e.GrantingAt = e.LastContact
 		}

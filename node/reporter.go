@@ -115,7 +115,7 @@ func (rp *reporter) status() Status {
 	s.RenewErr = ignoreGrace(s.GrantErr)
 	s.PolicyHealthy, s.RejectedRequests = rp.cfg.Policy.Healthy(), rp.authorizer.Rejected()
 	s.PendingConns, s.EvictedConns = rp.gate.Stats()
-	s.ShortOfCPU = rp.cpus.Short()
+	s.ShortOfCPU, s.DataDirError = rp.cpus.Short(), rp.dataDirError()
 	if g == nil {
 		s.Members = rp.withExcluded(nil)
 		return s
@@ -241,12 +241,12 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 		m.Address, m.Site, m.Reachable, m.Unsynced = rp.cfg.Advertise, rp.cfg.Site, true, !rp.syncer.Synced()
 		m.FailedStores, m.StoreErrors = failedStores(rp.cfg.Arbiter)
 		m.ClockOffset, m.settings = clocks.offset(clocks.own), rp.cfg.sharedSettings()
-		m.Release, m.MaxFeatureLevel = rp.build.Release, rp.build.MaxLevel
+		m.Release, m.MaxFeatureLevel, m.DataDirError = rp.build.Release, rp.build.MaxLevel, rp.dataDirError()
 		m.security, m.ShortOfCPU, m.ArbiterRoundTrip = rp.security(), rp.cpus.Short(), rp.clientCalls.FastestRoundTrip()
 	} else {
 		e, alive := rp.dir.Alive(m.ServerID)
 		m.Address, m.Site, m.Reachable, m.RoundTrip, m.Unsynced = e.Address, e.Site, alive, e.RoundTrip, e.Unsynced
-		m.NoArbiter, m.settings = e.NoArbiter && rp.driver.inUse(), e.Settings
+		m.NoArbiter, m.settings, m.DataDirError = e.NoArbiter && rp.driver.inUse(), e.Settings, e.DataDirError
 		m.ShortOfCPU, m.ArbiterRoundTrip, m.ClockOffset = e.ShortOfCPU, e.ArbiterRoundTrip, clocks.offset(e.ClockBase)
 		m.FailedStores, m.StoreErrors = slices.Clone(e.FailedStores), slices.Clone(e.StoreErrors)
 		m.Release, m.MaxFeatureLevel, m.security = e.Release, e.MaxLevel, e.Security

@@ -23,6 +23,7 @@ type Status struct {
 	CertificateExpiry time.Time // zero unless Config.TLS is from transport.LoadTLS
 	PolicyHealthy     bool      // see auth.Policy.Healthy
 	ShortOfCPU        bool      // other programs starve this node
+	DataDirError      string    // why this node cannot open or change the files in Config.DataDir, or empty
 	RejectedRequests  uint64    // failed authentication or were denied, since the node started
 	PendingConns      int       // connections that have not authenticated
 	EvictedConns      uint64    // those that were closed to make room, since the node started
@@ -59,6 +60,7 @@ type Member struct {
 	ArbiterRoundTrip              time.Duration // its fastest recent read of the arbiter; 0 if unknown
 	ClockOffset                   time.Duration // how far its clock is ahead of most members'; 0 within 5 s
 	ShortOfCPU                    bool          // the member reports that other programs starve it
+	DataDirError                  string        // as reported by the member; see Status.DataDirError
 	FailedStores                  []string      // the stores of the arbiter that the member reports it cannot use
 	StoreErrors                   []string      // the error of each of FailedStores
 	Duplicates                    []string      // the addresses of its processes, if more than one is running
@@ -123,7 +125,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			CertificateExpiresUnixMs: m.security.GetCertificateExpiresUnixMs(),
 			PolicyUnhealthy:          m.security.GetPolicyUnhealthy(), Revocations: m.security.GetRevocations(),
 			PolicyRules: m.security.GetPolicyRules(), ClockOffsetMs: m.ClockOffset.Milliseconds(),
-			CertificateRefused: m.security.GetCertificateRefused(), Settings: m.settings,
+			CertificateRefused: m.security.GetCertificateRefused(), Settings: m.settings, DataDirError: m.DataDirError,
 		})
 	}
 	for _, d := range s.Domains {

@@ -12,6 +12,8 @@ import (
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/server"
 )
 
 // dialPastLostSite dials hosts in the given order. Packets to lost1 and lost2 are dropped.
@@ -107,4 +109,40 @@ func TestRepeatedSearchesSkipSilentAddresses(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A connection that failed during an outage must not hide the other cluster while it waits to dial again.
+func TestCheckAddrsAfterAnOutage(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420", "other:7420"}, Network: f.Host("client")})
+		defer c.Close()
+		for range 20 {
+			if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err == nil {
+				t.Fatal("got a session without a server")
+			}
+			time.Sleep(time.Second)
+		}
+		serving := func(id leases.ID) func(*server.Config) {
+			return func(cfg *server.Config) {
+				cfg.Status = func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+					status := &coorddv1.ClusterStatus{Cluster: id.String(), Serving: true}
+					return &coorddv1.StatusResponse{Cluster: status}, nil
+				}
+			}
+		}
+		defer serveOn(t, f.Host("n1"), &backend{}, serving(cluster))()
+		for tries := 0; ; tries++ {
+			if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err == nil {
+				break
+			} else if tries == 60 {
+				t.Fatal(err)
+			}
+			time.Sleep(time.Second)
+		}
+		defer serveOn(t, f.Host("other"), &backend{}, serving(leases.NewID()))()
+		if err := c.CheckAddrs(t.Context()); !errors.Is(err, leases.ErrInvalid) {
+			t.Errorf("got %v, want two clusters", err)
+		}
+	})
 }

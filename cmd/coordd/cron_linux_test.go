@@ -348,6 +348,7 @@ func TestAddressesOfTwoClustersDoNotRepeatAKey(t *testing.T) {
 	for _, got := range []result{
 		run("--addr", both), command(t, "cron", "job", "@yearly", "--addr", both, "--", "env"),
 		command(t, "lease", "acquire", "job", "--addr", both), command(t, "runs", "clear", "job", "key", "--addr", both),
+		command(t, "runs", "remove", "job", "--addr", both),
 	} {
 		if got.code != cli.ExitUsage || got.stdout != "" || !strings.Contains(got.stderr, "2 clusters") {
 			t.Errorf("got %+v, want code %d and no run", got, cli.ExitUsage)

@@ -100,6 +100,22 @@ rules:
 	member.waitOutput("subject=cert:ops", time.Minute)
 }
 
+func TestAdminCommandRefusesTwoClusters(t *testing.T) {
+	integration(t, light)
+	own := newCertAuthority(t).issue("n1")
+	var addrs []string
+	for range 2 {
+		_, addr := serveTLS(t, own)
+		addrs = append(addrs, addr)
+		if got := command(t, slices.Concat([]string{"run", "job", "--addr", addr}, own.flags(),
+			[]string{"--", "true"})...); got.code != 0 {
+			t.Fatalf("got %+v, want a cluster that serves", got)
+		}
+	}
+	wantFailure(t, command(t, slices.Concat([]string{"transfer-leadership", "n1", "--addr", strings.Join(addrs, ",")},
+		own.flags())...), cli.ExitUsage, "2 clusters")
+}
+
 func TestExpiredCertificateIsReported(t *testing.T) {
 	integration(t, light)
 	binary(t) // before the certificate's time starts

@@ -187,6 +187,14 @@ groups:
           summary: Other programs take a member's CPU, so a failover may end leases.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddshortofcpu
 
+      - alert: CoorddDataDirUnusable
+        expr: coordd_data_dir_usable == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A member cannot open or change the files in its data directory.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coordddatadirunusable
+
       - alert: CoorddLongTTL
         expr: max by (coordd_cluster) (coordd_ttl_ceiling_seconds) > 60
         for: 1h

@@ -266,6 +266,15 @@ func TestShortageOfCPUIsAWarning(t *testing.T) {
 	}
 }
 
+func TestUnusableDataDirIsAWarning(t *testing.T) {
+	c := cluster(twoClouds, threeStores)
+	c.Members[1].DataDirError = "too many open files"
+	if v := Assess(c); v.Health != Healthy || len(v.Problems) != 1 ||
+		v.Problems[0].Cause != c.Members[1].Name+" cannot use its data directory: too many open files" {
+		t.Errorf("got %v, want a warning that names the member and the cause", v)
+	}
+}
+
 func TestWrongClockIsAWarning(t *testing.T) {
 	c := cluster(twoClouds, threeStores)
 	c.Members[1].ClockOffsetMs = -90_000

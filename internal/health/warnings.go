@@ -53,6 +53,10 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 			"give each such member a higher CPU request, limit or priority, or move those programs")
 	}
 	for _, m := range v.members {
+		if m.Reachable && m.DataDirError != "" {
+			add(m.Name+" cannot use its data directory: "+m.DataDirError,
+				"check its disk and its limit on open files; if files were deleted, replace its data directory")
+		}
 		if offset := time.Duration(m.ClockOffsetMs) * time.Millisecond; m.Reachable && offset != 0 {
 			add(fmt.Sprintf("the clock of %s differs from the cluster's time by %v", m.Name, offset.Round(time.Second)),
 				"synchronize the clocks; if this one is right, also start or remove the members that are down")

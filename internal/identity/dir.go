@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -104,6 +105,17 @@ func Open(dir, name string) (*Dir, error) {
 		return nil, errors.Join(err, f.Close())
 	}
 	return f, nil
+}
+
+// Touch checks that the identity file can still be opened and changed. It sets the file's access time, so it blocks
+// while the file system is frozen.
+func (f *Dir) Touch() error {
+	path := filepath.Join(f.dir, identityFile)
+	file, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	return errors.Join(file.Close(), os.Chtimes(path, time.Now(), time.Time{}))
 }
 
 // Peek reads the identity in a data directory without locking it.

@@ -268,6 +268,31 @@ with client.lease(sys.argv[2]) as lease:
         assert cluster.lease(name)["held"]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_fork_waits_for_a_thread_that_is_ending() -> None:
+    """Such a thread takes OpenSSL's locks, and a child would inherit them."""
+    script = """
+import queue, threading, time
+from coordd import _threads
+
+ending, local = queue.SimpleQueue(), threading.local()
+
+class SlowCleanup:
+    def __del__(self):
+        ending.put(threading.get_native_id())
+        time.sleep(0.2)
+
+_threads.spawn(lambda: setattr(local, "state", SlowCleanup()))
+thread = ending.get()
+if os.fork() == 0:
+    os._exit(0)
+print(os.path.exists(f"/proc/self/task/{thread}"))
+input()
+"""
+    with python(script) as process:
+        assert process.stdout and process.stdout.readline() == "False\n"
+
+
 @pytest.mark.parametrize("state", ["holding", "waiting"])
 def test_keyboard_interrupt(client: coordd.Client, cluster: Cluster, name: str, state: str) -> None:
     script = """

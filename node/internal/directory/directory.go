@@ -63,6 +63,7 @@ type Peer struct {
 	ArbiterRoundTrip               time.Duration    // as reported by the peer; 0 if unknown
 	ClockBase, AgreedClockBase     time.Duration    // its times in Hello, as of Config.Clock's zero; 0 if unknown
 	ShortOfCPU                     bool             // as reported by the peer
+	DataDirError                   string           // as reported by the peer
 	Clients, ClientCapacity        int              // as reported by the peer
 	Duplicates                     []*peerv1.Node   // as reported by the peer; read-only
 	FailedStores                   []string         // likewise

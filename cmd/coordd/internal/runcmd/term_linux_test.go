@@ -32,6 +32,7 @@ type outageJob struct {
 	t                     *testing.T
 	job                   *job
 	script                string // the job's command
+	noKey                 bool   // run without --once
 	startDown, finishDown atomic.Bool
 	oldMember, savesDown  atomic.Bool
 	failedSaves           atomic.Int64
@@ -108,7 +109,10 @@ func (o *outageJob) start(name, flags string) {
 	o.job.path, _ = lookPath("sh")
 	fs := pflag.NewFlagSet("run", pflag.PanicOnError)
 	o.job.register(fs)
-	_ = fs.Parse(strings.Fields("--once key --timeout 2s " + flags))
+	_ = fs.Parse(strings.Fields("--timeout 2s " + flags))
+	if !o.noKey && !fs.Changed("once") {
+		_ = fs.Set("once", "key")
+	}
 	if err := o.job.validate(name, fs.Changed); err != nil {
 		o.t.Fatal(err)
 	}
@@ -249,6 +253,28 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.want(failed, 3)
 			standby.want(completed, 0)
 		},
+		"final-save-fails-before-a-run-without-a-key": func(o *outageJob, name string) {
+			here, elsewhere := o.t.TempDir(), o.t.TempDir()
+			o.savesDown.Store(true)
+			o.script = "echo first >" + here + "/cursor"
+			o.start(name, "--checkpoint-dir "+here)
+			o.want(completed, cli.ExitUnsaved)
+			o.savesDown.Store(false)
+			o.noKey, o.script = true, "grep -q first "+here+"/cursor"
+			o.start(name, "--checkpoint-dir "+elsewhere)
+			o.want(notStarted, cli.ExitStateLost)
+			o.start(name, "--checkpoint-dir "+here)
+			o.want(completed, 0)
+			o.script = "grep -q first " + elsewhere + "/cursor"
+			o.start(name, "--once next --checkpoint-dir "+elsewhere)
+			o.want(completed, 0)
+		},
+		"mark-precedes-the-command": func(o *outageJob, name string) { // after it, the disk may hang
+			dir := o.t.TempDir()
+			o.script = `grep -q "\"$COORDD_FENCING_TOKEN\"" ` + dir + "/.coordd-run"
+			o.start(name, "--checkpoint-dir "+dir)
+			o.want(completed, 0)
+		},
 		"final-state-too-large": func(o *outageJob, name string) {
 			dir := o.t.TempDir()
 			o.script = "echo first >" + dir + "/cursor"
@@ -304,6 +330,25 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.finishDown.Store(false)
 			o.want(completed, 0)
 			o.wantRecord(false)
+		},
+		"final-save-after-a-later-key": func(o *outageJob, name string) {
+			here, elsewhere := o.t.TempDir(), o.t.TempDir()
+			o.savesDown.Store(true)
+			o.finishDown.Store(true)
+			o.script = "echo first >" + here + "/cursor"
+			o.start(name, "--ttl 9s --checkpoint-dir "+here)
+			o.await("keeping the lease")
+			o.endLease()
+			other := &outageJob{Node: n, t: o.t, session: leases.NewID(), ended: make(chan term, 1)}
+			other.script = "echo later >" + elsewhere + "/cursor"
+			other.start(name, "--once next --checkpoint-dir "+elsewhere)
+			other.want(completed, 0)
+			o.savesDown.Store(false)
+			o.finishDown.Store(false)
+			o.want(completed, cli.ExitUnsaved)
+			o.script = "grep -q later " + here + "/cursor"
+			o.start(name, "--once third --checkpoint-dir "+here)
+			o.want(completed, 0)
 		},
 		"final-save-fails-at-old-member": func(o *outageJob, name string) {
 			o.savesDown.Store(true)

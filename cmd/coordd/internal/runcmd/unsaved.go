@@ -120,37 +120,47 @@ func (s *saver) resume(ctx context.Context, winner *checkpoints.Version, files s
 		return false, err
 	}
 	lost := slices.IndexFunc(files, func(f savedir.File) bool { return slices.Contains(removed, f.Name) })
-	var cause, next string
-	kind := checkpoints.ErrStateLost
 	switch {
 	case here && checkpoint != string(j.dir.key):
-		return false, errs.Errorf(kind,
+		return false, errs.Errorf(checkpoints.ErrStateLost,
 			"it has the unsaved state of checkpoint %q; first run the job here with that --checkpoint-key", checkpoint)
 	case !here && winner == nil && j.dir.key != dirKey: // each run may have a checkpoint of its own
 		return false, nil
 	case !here:
-		cause = fmt.Sprintf("%v, but its final state is not saved", run)
-		kind, next = errUnsavedElsewhere, "run the job in its --checkpoint-dir there"
+		return false, s.refuseOlderState(errUnsavedElsewhere, fmt.Sprintf("%v, but its final state is not saved", run),
+			"run the job in its --checkpoint-dir there")
 	case lost >= 0:
-		cause, next = fmt.Sprintf("the unsaved state of key %q has lost %s", run.Key, files[lost].Name), "put it back"
-	default:
-		ctx, cancel := cli.WithFlagTimeout(ctx, j.dir.wait, "--restore-wait")
-		defer cancel()
-		err := s.saveFinal(ctx)
-		if _, invalid := errors.AsType[*savedir.EntryError](err); invalid { // a restore would fail too
-			return false, cli.Exit(cli.ExitUsage, err)
-		} else if err == nil {
-			j.infof("run %s: saved the state that key %q left in %s", j.name, run.Key, j.dir.path)
-			return true, nil
-		} else if cli.Retryable(err) || ctx.Err() != nil {
-			return false, err
-		}
-		reason, _ := errs.Split(err)
-		cause, next = fmt.Sprintf("the final state of key %q still cannot be saved: %s", run.Key, reason), "fix that"
+		return false, s.refuseOlderState(checkpoints.ErrStateLost,
+			fmt.Sprintf("the unsaved state of key %q has lost %s", run.Key, files[lost].Name), "put it back")
 	}
-	if j.dir.restore.Value != restoreAny {
-		return false, errs.Errorf(kind, "%s; %s, or run it once with --restore any, which may repeat work", cause, next)
+	return s.saveStateOf(ctx, run)
+}
+
+// saveStateOf saves the directory, which has the final state of an earlier run. Its results are those of resume.
+func (s *saver) saveStateOf(ctx context.Context, run runs.Run) (saved bool, _ error) {
+	j := s.job
+	ctx, cancel := cli.WithFlagTimeout(ctx, j.dir.wait, "--restore-wait")
+	defer cancel()
+	err := s.saveFinal(ctx)
+	switch _, invalid := errors.AsType[*savedir.EntryError](err); {
+	case err == nil:
+		j.infof("run %s: saved the state that key %q left in %s", j.name, run.Key, j.dir.path)
+		return true, nil
+	case invalid: // a restore would fail too
+		return false, cli.Exit(cli.ExitUsage, err)
+	case cli.Retryable(err) || ctx.Err() != nil:
+		return false, err
 	}
-	j.warnf("run %s: starting from the last saved state, if there is any: %s", j.name, cause)
-	return false, nil
+	reason, _ := errs.Split(err)
+	return false, s.refuseOlderState(checkpoints.ErrStateLost,
+		fmt.Sprintf("the final state of key %q still cannot be saved: %s", run.Key, reason), "fix that")
+}
+
+// refuseOlderState returns an error of the given kind. With --restore any, it only warns.
+func (s *saver) refuseOlderState(kind error, cause, next string) error {
+	if s.job.dir.restore.Value != restoreAny {
+		return errs.Errorf(kind, "%s; %s, or run it once with --restore any, which may repeat work", cause, next)
+	}
+	s.job.warnf("run %s: starting from the last saved state, if there is any: %s", s.job.name, cause)
+	return nil
 }

@@ -1541,6 +1541,7 @@ type HelloResponse struct {
 	NowUnixMs          int64                  `protobuf:"varint,29,opt,name=now_unix_ms,json=nowUnixMs,proto3" json:"now_unix_ms,omitempty"`                                                     // by the node's own clock
 	AgreedUnixMs       int64                  `protobuf:"varint,30,opt,name=agreed_unix_ms,json=agreedUnixMs,proto3" json:"agreed_unix_ms,omitempty"`                                            // by the clocks of the latest majority that agreed; 0 if none is known
 	Settings           map[string]string      `protobuf:"bytes,31,rep,name=settings,proto3" json:"settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // as in coordd.v1.Member
+	DataDirError       string                 `protobuf:"bytes,32,opt,name=data_dir_error,json=dataDirError,proto3" json:"data_dir_error,omitempty"`                                             // as in coordd.v1.Member
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1769,6 +1770,13 @@ func (x *HelloResponse) GetSettings() map[string]string {
 		return x.Settings
 	}
 	return nil
+}
+
+func (x *HelloResponse) GetDataDirError() string {
+	if x != nil {
+		return x.DataDirError
+	}
+	return ""
 }
 
 // Security has the fields of coordd.v1.Member with the same names.
@@ -2270,7 +2278,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xfe\b\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xa4\t\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -2305,7 +2313,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x15arbiter_round_trip_us\x18\x1c \x01(\rR\x12arbiterRoundTripUs\x12\x1e\n" +
 	"\vnow_unix_ms\x18\x1d \x01(\x03R\tnowUnixMs\x12$\n" +
 	"\x0eagreed_unix_ms\x18\x1e \x01(\x03R\fagreedUnixMs\x12G\n" +
-	"\bsettings\x18\x1f \x03(\v2+.coordd.peer.v1.HelloResponse.SettingsEntryR\bsettings\x1a;\n" +
+	"\bsettings\x18\x1f \x03(\v2+.coordd.peer.v1.HelloResponse.SettingsEntryR\bsettings\x12$\n" +
+	"\x0edata_dir_error\x18  \x01(\tR\fdataDirError\x1a;\n" +
 	"\rSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01J\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\xea\x01\n" +

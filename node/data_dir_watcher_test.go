@@ -1,0 +1,62 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/leases/clock"
+)
+
+func TestDataDirWatcherReportsFailuresAndHangs(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		e := &env{ctx: ctx, clock: clock.NewRuntime(), log: slog.New(slog.DiscardHandler)}
+		results := make(chan error)
+		e.loops.Go(dataDirWatcher{e, func() error { return <-results }}.run)
+		want := func(text string) {
+			t.Helper()
+			synctest.Wait()
+			if got := e.dataDirError(); (got == "") != (text == "") || !strings.Contains(got, text) {
+				t.Errorf("got %q, want %q", got, text)
+			}
+		}
+		results <- errors.New("read-only")
+		want("read-only")
+		results <- nil
+		want("")
+		time.Sleep(10 * dataDirPoll)
+		want("has not responded")
+		results <- nil
+		want("")
+		time.Sleep(10 * dataDirPoll)
+		cancel()
+		e.loops.Wait() // while a check hangs
+		results <- nil
+	})
+}
+
+func TestMembersReportADeletedDataDir(t *testing.T) {
+	t.Parallel()
+	p := newDiskCluster(t, false)
+	if err := os.RemoveAll(p.configs[2].DataDir); err != nil {
+		t.Fatal(err)
+	}
+	for _, n := range p.nodes {
+		p.await("only n3 is reported", func() bool {
+			s := n.Status()
+			return (s.DataDirError != "") == (s.Node == "n3") &&
+				!slices.ContainsFunc(
+					s.Members,
+					func(m Member) bool { return (m.DataDirError != "") != (m.Name == "n3") },
+				)
+		})
+	}
+}
