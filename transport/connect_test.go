@@ -118,29 +118,19 @@ func TestCheckAddrsAfterAnOutage(t *testing.T) {
 		c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420", "other:7420"}, Network: f.Host("client")})
 		defer c.Close()
 		for range 20 {
+			time.Sleep(time.Second)
 			if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err == nil {
 				t.Fatal("got a session without a server")
 			}
-			time.Sleep(time.Second)
 		}
-		serving := func(id leases.ID) func(*server.Config) {
-			return func(cfg *server.Config) {
+		for _, host := range []string{"n1", "other"} {
+			status := &coorddv1.ClusterStatus{Cluster: leases.NewID().String(), Serving: true}
+			defer serveOn(t, f.Host(host), &backend{}, func(cfg *server.Config) {
 				cfg.Status = func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
-					status := &coorddv1.ClusterStatus{Cluster: id.String(), Serving: true}
 					return &coorddv1.StatusResponse{Cluster: status}, nil
 				}
-			}
+			})()
 		}
-		defer serveOn(t, f.Host("n1"), &backend{}, serving(cluster))()
-		for tries := 0; ; tries++ {
-			if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err == nil {
-				break
-			} else if tries == 60 {
-				t.Fatal(err)
-			}
-			time.Sleep(time.Second)
-		}
-		defer serveOn(t, f.Host("other"), &backend{}, serving(leases.NewID()))()
 		if err := c.CheckAddrs(t.Context()); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("got %v, want two clusters", err)
 		}
