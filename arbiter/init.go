@@ -4,7 +4,9 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/coordd/coordd/internal/errs"
 )
@@ -27,12 +29,31 @@ var (
 	// ErrNameUsed means that a store has held a cluster with this name, but has lost its root register.
 	ErrNameUsed = errs.Errorf(nil, "the registers of the cluster with this name were deleted; run coordd arbiter "+
 		"recover, or start a new cluster with another --arbiter-name")
+
+	// ErrNameUnknown means that a store holds another cluster, and AllowCluster has not been called for this name.
+	ErrNameUnknown = errors.New("unknown cluster name")
 )
+
+// Prefixes of the names of temporary clusters, which neither need AllowCluster nor make others need it.
+const (
+	DevPrefix   = "dev-"
+	DrillPrefix = "drill-"
+)
+
+var clusterName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}$`)
+
+// ValidClusterName reports whether name has 1 to 63 letters, digits, - and _.
+func ValidClusterName(name string) bool { return clusterName.MatchString(name) }
+
+func isPermanent(cluster string) bool {
+	return !strings.HasPrefix(cluster, DevPrefix) && !strings.HasPrefix(cluster, DrillPrefix)
+}
 
 // initRecord is the content of the register InitKey.
 type initRecord struct {
 	Uninitialized bool     `json:"uninitialized,omitempty"` // MarkUsed created the register
 	Clusters      []string `json:"clusters,omitempty"`
+	Allowed       []string `json:"allowed,omitempty"` // an older release drops it, which only delays a bootstrap
 }
 
 // decodeInit takes missing or malformed data for an uninitialized store.
@@ -88,6 +109,17 @@ func Initialize(ctx context.Context, s Store) (changed bool, _ error) {
 	})
 }
 
+// AllowCluster lets nodes bootstrap the named cluster beside the others in s, and reports whether it changed the
+// store. A store's first cluster does not need it. For any other, a new name may be a mistyped one, and a node with
+// it would start a second cluster that repeats the jobs of the first.
+func AllowCluster(ctx context.Context, s Store, cluster string) (changed bool, _ error) {
+	return updateInit(ctx, s, func(r *initRecord) bool {
+		known := slices.Contains(r.Clusters, cluster) || slices.Contains(r.Allowed, cluster)
+		r.Allowed = append(r.Allowed, cluster)
+		return !known
+	})
+}
+
 // MarkUsed records that s holds the named cluster. A node calls it before it uses a root register.
 func MarkUsed(ctx context.Context, s Store, cluster string) error {
 	_, err := updateInit(ctx, s, func(r *initRecord) bool {
@@ -105,7 +137,8 @@ func Clusters(ctx context.Context, s Store) ([]string, error) {
 }
 
 // CheckBootstrap returns an error that matches ErrUnreachable unless a node may create the named cluster in s.
-// It also matches ErrNameUsed after MarkUsed, and ErrNotInitialized for an external store that is not initialized.
+// It also matches ErrNameUsed after MarkUsed, ErrNotInitialized for an external store that is not initialized, or
+// ErrNameUnknown. With an empty name, it checks only that s is initialized.
 func CheckBootstrap(ctx context.Context, s Store, cluster string) error {
 	_, isExternal := s.(external)
 	r, _, err := loadInit(ctx, s)
@@ -118,6 +151,13 @@ func CheckBootstrap(ctx context.Context, s Store, cluster string) error {
 		return refusal(ErrNotInitialized)
 	case r.Uninitialized && isExternal:
 		return refusal(errSetEmptied)
+	}
+	others := slices.DeleteFunc(r.Clusters, func(name string) bool { return !isPermanent(name) })
+	if len(others) > 0 && cluster != "" && isPermanent(cluster) && !slices.Contains(r.Allowed, cluster) {
+		return refusal(
+			errs.Errorf(ErrNameUnknown, "the arbiter has no cluster %q, but has %q; correct --arbiter-name, "+
+				"or run coordd arbiter init --allow-cluster %[1]s to start another cluster", cluster, others[0]),
+		)
 	}
 	return nil
 }

@@ -335,7 +335,8 @@ func (a *authorityDriver) load() (fresh bool) {
 		err = a.markUsed()
 	}
 	a.metrics.observeArbiterCall("load", sent, err)
-	refused := errs.IsAny(err, arbiter.ErrNotInitialized, arbiter.ErrNameUsed, errOtherCluster) // report logs these
+	// report logs these
+	refused := errs.IsAny(err, arbiter.ErrNotInitialized, arbiter.ErrNameUsed, arbiter.ErrNameUnknown, errOtherCluster)
 	if failed := err != nil && !errors.Is(err, arbiter.ErrDamaged); a.unreachable.Swap(failed) != failed {
 		if !failed {
 			a.log.Info("arbiter is reachable again")

@@ -297,7 +297,7 @@ func (c *Config) validateListeners(reject func(field, value, want string)) {
 
 func (c *Config) validateAuthority(reject func(field, value, want string)) {
 	a := c.Authority
-	if !validName.MatchString(c.ArbiterName) {
+	if !arbiter.ValidClusterName(c.ArbiterName) {
 		reject("--arbiter-name", c.ArbiterName, "1 to 63 letters, digits, - and _")
 	}
 	checkMillis(reject, "--authority-lease", a.Lease, authority.MinLease, authority.MaxLease)

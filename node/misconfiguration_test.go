@@ -192,12 +192,14 @@ func TestMemberWithWrongArbiterFlagsHarmsNoJob(t *testing.T) {
 	s.awaitCandidates()
 	stop(t, follower)
 
+	must(arbiter.AllowCluster(ctx, table, "staging"))
+	must(arbiter.AllowCluster(ctx, table, "unused"))
 	staging := start(t, node.Config{
 		Name: "other", Listen: "127.0.0.1:0", InMemory: true, TLS: s.member("other"),
 		Arbiter: table, ArbiterName: "staging",
 	})
 	serving(t, []*node.Node{staging})
-	for _, cfg.ArbiterName = range []string{"typo", "staging"} {
+	for _, cfg.ArbiterName = range []string{"unused", "staging"} {
 		cfg.Arbiter = table
 		stray := start(t, cfg)
 		eventually(t, "the member refuses the arbiter name", func() bool {
@@ -220,6 +222,31 @@ func TestMemberWithWrongArbiterFlagsHarmsNoJob(t *testing.T) {
 	if _, _, err := c.RunOnce(ctx, "a", "key", func(context.Context, runs.Run) error { return nil }); err != nil {
 		t.Error(err)
 	}
+}
+
+// No member responds, as in a partition, and the address is new.
+func TestMistypedArbiterNameStartsNoSecondCluster(t *testing.T) {
+	t.Parallel()
+	table := arbiter.NewMemory()
+	named := func(name string) *node.Node {
+		return start(
+			t,
+			node.Config{Name: "n1", Listen: "127.0.0.1:0", InMemory: true, Arbiter: table, ArbiterName: name},
+		)
+	}
+	for _, name := range []string{"dev-1", "billing", "drill-1"} {
+		stop(t, serving(t, []*node.Node{named(name)}))
+	}
+	stray := named("biling")
+	eventually(t, "the member refuses the name", func() bool {
+		status := stray.Status()
+		if !status.Cluster.IsZero() {
+			t.Fatal("the member has started a cluster")
+		}
+		return errors.Is(status.Authority.Err, arbiter.ErrNameUnknown)
+	})
+	must(arbiter.AllowCluster(t.Context(), table, "biling"))
+	serving(t, []*node.Node{stray})
 }
 
 func TestStatusWarnsOfDifferentFlagsAndARefusedCertificate(t *testing.T) {
@@ -247,6 +274,7 @@ func TestMemberWithDataAndAnotherClustersNameReportsNoArbiter(t *testing.T) {
 		configs[cfg.Name] = *cfg
 	})
 	leader, follower := serving(t, s.nodes), s.follower()
+	must(arbiter.AllowCluster(t.Context(), table, "staging"))
 	serving(t, []*node.Node{start(t, node.Config{
 		Name: "other", Listen: "127.0.0.1:0", InMemory: true, Arbiter: table, ArbiterName: "staging",
 	})})

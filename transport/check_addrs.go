@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
@@ -14,19 +15,31 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// checkAddrsTimeout is short, because a job waits for it while a site is silent.
-const checkAddrsTimeout = time.Second
+const (
+	// checkAddrsTimeout is short, because a job waits for it while a site is silent.
+	checkAddrsTimeout = time.Second
+	// The delay before an address is asked again doubles between these limits.
+	minRecheckDelay, maxRecheckDelay = 30 * time.Second, 16 * time.Minute
+)
 
 // addrCheck is the state of CheckAddrs.
 type addrCheck struct {
 	started atomic.Bool
-	done    chan struct{}
-	err     error // valid once done is closed
+	done    chan struct{} // closed once each address was asked
+	err     atomic.Pointer[error]
+}
+
+func (a *addrCheck) result() error {
+	if err := a.err.Load(); err != nil {
+		return *err
+	}
+	return nil
 }
 
 // CheckAddrs returns an error that matches leases.ErrInvalid if the configured addresses lead to several clusters
 // that could grant a lease, and DialConfig.Cluster does not choose one. Call it after the first response: it then
-// asks only the addresses that are not those of known members. It ignores any that do not respond within 1s.
+// asks only the addresses that are not those of known members. It waits up to 1s for them. It asks silent ones again
+// in the background, so a later call may fail.
 //
 // All calls share one check. A call that has waited a quarter of ctx's time for it returns nil.
 func (c *Conn) CheckAddrs(ctx context.Context) error {
@@ -36,14 +49,13 @@ func (c *Conn) CheckAddrs(ctx context.Context) error {
 	check := &c.addrCheck
 	select {
 	case <-check.done: // every acquire comes here
-		return check.err
+		return check.result()
 	default:
 	}
 	if !check.started.Swap(true) && c.enter() {
 		go func() {
 			defer c.running.Done()
-			check.err = c.compareClusters()
-			close(check.done)
+			c.runAddrCheck()
 		}()
 	}
 	if end, ok := ctx.Deadline(); ok {
@@ -53,20 +65,38 @@ func (c *Conn) CheckAddrs(ctx context.Context) error {
 	}
 	select {
 	case <-check.done:
-		return check.err
 	case <-ctx.Done():
 	case <-c.ctx.Done():
 	}
-	return nil
+	return check.result()
 }
 
-func (c *Conn) compareClusters() error {
+// runAddrCheck returns once it has found two clusters or knows the cluster at each address, or c is closed.
+func (c *Conn) runAddrCheck() {
+	ids, asked := make([]string, len(c.cfg.Addrs)), sync.OnceFunc(func() { close(c.addrCheck.done) })
+	for delay := minRecheckDelay; ; delay = min(2*delay, maxRecheckDelay) {
+		err := c.compareClusters(ids)
+		c.addrCheck.err.Store(&err)
+		if asked(); err != nil || !slices.Contains(ids, "") {
+			return
+		}
+		select {
+		case <-time.After(delay + rand.N(delay)):
+		case <-c.ctx.Done():
+			return
+		}
+	}
+}
+
+// compareClusters fills in the empty entries of ids, which has one for each configured address, and compares all.
+func (c *Conn) compareClusters(ids []string) error {
 	ctx, cancel := context.WithTimeout(c.ctx, checkAddrsTimeout)
 	defer cancel()
-	ids := make([]string, len(c.cfg.Addrs))
 	var calls sync.WaitGroup
 	for i, addr := range c.cfg.Addrs {
-		calls.Go(func() { ids[i] = c.clusterAt(ctx, addr) })
+		if ids[i] == "" {
+			calls.Go(func() { ids[i] = c.clusterAt(ctx, addr) })
+		}
 	}
 	calls.Wait()
 

@@ -111,26 +111,49 @@ func TestRepeatedSearchesSkipSilentAddresses(t *testing.T) {
 	}
 }
 
-// A connection that failed during an outage must not hide the other cluster while it waits to dial again.
+// serveNewCluster starts a host that reports a cluster of its own.
+func serveNewCluster(t *testing.T, h *memnet.Host) (stop func()) {
+	status := &coorddv1.ClusterStatus{Cluster: leases.NewID().String(), Serving: true}
+	return serveOn(t, h, &backend{}, func(cfg *server.Config) {
+		cfg.Status = func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+			return &coorddv1.StatusResponse{Cluster: status}, nil
+		}
+	})
+}
+
+// The memory of an outage must not hide a cluster.
 func TestCheckAddrsAfterAnOutage(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := memnet.New(1)
-		c := dial(t, transport.DialConfig{Addrs: []string{"n1:7420", "other:7420"}, Network: f.Host("client")})
+		c, _ := dialPastLostSite(t, f, "lost1 lost2")
 		defer c.Close()
-		for range 20 {
-			time.Sleep(time.Second)
-			if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err == nil {
-				t.Fatal("got a session without a server")
+		if _, err := c.Open(t.Context(), leases.NewID(), "", nil); err == nil {
+			t.Fatal("got a session without a server")
+		}
+		f.HealAll()
+		defer serveNewCluster(t, f.Host("lost1"))()
+		defer serveNewCluster(t, f.Host("lost2"))()
+		if err := c.CheckAddrs(t.Context()); !errors.Is(err, leases.ErrInvalid) {
+			t.Errorf("got %v, want two clusters", err)
+		}
+	})
+}
+
+func TestCheckAddrsAsksASilentAddressAgain(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		defer serveNewCluster(t, f.Host("n1"))()
+		defer serveNewCluster(t, f.Host("lost1"))()
+		c, _ := dialPastLostSite(t, f, "n1 lost1")
+		defer c.Close()
+		for range 2 {
+			if err := c.CheckAddrs(t.Context()); err != nil {
+				t.Errorf("with a silent address: %v", err)
 			}
+			time.Sleep(5 * time.Hour)
 		}
-		for _, host := range []string{"n1", "other"} {
-			status := &coorddv1.ClusterStatus{Cluster: leases.NewID().String(), Serving: true}
-			defer serveOn(t, f.Host(host), &backend{}, func(cfg *server.Config) {
-				cfg.Status = func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
-					return &coorddv1.StatusResponse{Cluster: status}, nil
-				}
-			})()
-		}
+		f.HealAll()
+		time.Sleep(33 * time.Minute)
 		if err := c.CheckAddrs(t.Context()); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("got %v, want two clusters", err)
 		}

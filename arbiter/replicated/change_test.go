@@ -386,7 +386,7 @@ func TestClusterNamesOutlastChangesOfInitializedTables(t *testing.T) {
 			l.must(l.remove(a, b))
 			l.must(l.add(c, b))
 			l.must(l.remove(b, c))
-			l.must(arbiter.CheckBootstrap(l.Context(), l.client(c), "new"))
+			l.must(arbiter.CheckBootstrap(l.Context(), l.client(c), ""))
 			if err := arbiter.CheckBootstrap(l.Context(), l.client(c), "old"); !errors.Is(err, arbiter.ErrNameUsed) {
 				t.Errorf("convert %v: got %v, want %v", convert, err, arbiter.ErrNameUsed)
 			}

@@ -390,6 +390,21 @@ func TestAddressesOfTwoClustersDoNotRepeatAKey(t *testing.T) {
 	}
 }
 
+// A nested command that read the other cluster would find no checkpoint, and repeat the work.
+func TestNestedCommandsStayInTheJobsCluster(t *testing.T) {
+	integration(t, light)
+	late, started := ports.Loopback(freePorts(t, devSize)), filepath.Join(t.TempDir(), "started")
+	job := launch(t, "run", "job", "--addr", late+","+devCluster(t), "--", "sh", "-c", `
+		echo waiting; until [ -e "$1" ]; do sleep 0.05; done
+		echo "own: $("$0" lease get job -o json | grep -c '"held": true')"
+		"$0" run job --addr "$2" -- echo elsewhere`, binary(t), started, late)
+	job.waitOutput("waiting", time.Minute)
+	launch(t, "dev", "--listen", late).waitOutput("in two other terminals", time.Minute)
+	noError(t, os.WriteFile(started, nil, 0o600))
+	job.waitOutput("own: 1", time.Minute)
+	job.waitOutput("elsewhere", time.Minute)
+}
+
 func TestCronWithTwoSchedulesRunsEachPeriodOnce(t *testing.T) {
 	integration(t, light)
 	addr, log := devCluster(t), filepath.Join(t.TempDir(), "log")

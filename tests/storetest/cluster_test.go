@@ -65,6 +65,9 @@ type cluster struct {
 
 func newCluster(t *testing.T, name string, size int, open func() *dynamodb.Store) *cluster {
 	c := &cluster{t: t, name: name, store: open(), nodes: make([]*node.Node, size)}
+	if _, err := arbiter.AllowCluster(t.Context(), c.store, name); err != nil {
+		t.Fatal(err)
+	}
 	for i := range size {
 		c.faults = append(c.faults, faulty.New(open()))
 		c.configs = append(c.configs, node.Config{

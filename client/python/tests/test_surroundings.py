@@ -16,7 +16,7 @@ import pytest
 from harness import DEAD, PATIENCE, Cluster, Json, Proxy, Reply, error, eventually, free_ports, python, server
 
 import coordd
-from coordd import _request, _threads, _transport
+from coordd import _addresses, _request, _threads, _transport
 
 Advance = Callable[[float], None]
 
@@ -351,6 +351,19 @@ def test_denial_by_a_stranger_does_not_end_a_call(cluster: Cluster, proxy: Proxy
         stranger.shutdown()
 
 
+def test_asks_a_silent_address_again(cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_addresses, "RECHECK_AFTER", 0)
+    other = f"127.0.0.1:{free_ports()}"
+    client = coordd.Client(f"{cluster.addr},{other}")
+    with client.lease(name):
+        pass
+    with server("dev", "--listen", other):
+        with coordd.Client(other, timeout=PATIENCE).lease(name):
+            pass  # it serves
+        with pytest.raises(coordd.Error, match="two clusters"), client.lease(name):
+            pass
+
+
 def test_stays_with_one_cluster(cluster: Cluster, proxy: Proxy, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     port, ran = free_ports(), list[coordd.ActiveRun]()
     with server("dev", "--listen", f"127.0.0.1:{port}"):
@@ -363,7 +376,7 @@ def test_stays_with_one_cluster(cluster: Cluster, proxy: Proxy, name: str, monke
         assert not cluster.lease(name)["held"]
 
         client = coordd.Client(f"{cluster.addr},{other}")
-        client._transport._address_check._unchecked.clear()  # as if the other cluster were silent at first
+        client._transport._address_check._silent.clear()  # as if the other cluster were silent for the check
         client.run(name, ran.append, key="key")
         client._transport._preferred = client._transport._configured[-1]  # as after a failover
         assert client.run(name, ran.append, key="key").skipped

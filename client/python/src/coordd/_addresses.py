@@ -12,6 +12,7 @@ from ._threads import TICK, in_background
 from ._tls import Credentials
 
 CHECK_TIMEOUT = 1.0  # short, because a job waits for it while a site is silent
+RECHECK_AFTER = 60.0  # the least time before a silent address is asked again
 STATUS_TIMEOUT = 3.0  # a timeout closes the borrowed connection
 
 
@@ -21,19 +22,20 @@ def has_leader(status: Json) -> bool:
 
 
 class AddressCheck:
-    """Runs once for a client. Threads change its fields atomically, so it needs no lock."""
+    """Runs until each address has responded. Threads change its fields atomically, so it needs no lock."""
 
     def __init__(self, members: Sequence[Member], credentials: Credentials | None, timeout: float) -> None:
         self._credentials, self._timeout = credentials, min(CHECK_TIMEOUT, timeout / 4)
-        self._unchecked = set(members if len(members) > 1 else [])
-        self._started = False
+        self._silent = set(members if len(members) > 1 else [])  # their cluster is not known
+        self._unchecked: set[Member] = set()  # those that acquires wait for
+        self._due = 0.0
         self._error = ""
 
     def run(self, served_by: Member, idle: list[Connection] | None, check: Callable[[], object]) -> None:
         """Raise if an address leads to another cluster than served_by. It may borrow a connection from idle."""
         deadline = time.monotonic() + self._timeout
-        if self._unchecked and not self._started:
-            self._started = True
+        if self._silent and not self._error and time.monotonic() >= self._due:
+            self._due, self._unchecked = time.monotonic() + RECHECK_AFTER, set(self._silent)
             in_background(functools.partial(self._start, served_by, idle), awaited=TICK)  # a credential file may hang
         while self._unchecked and not self._error and time.monotonic() < deadline:
             check()
@@ -53,6 +55,7 @@ class AddressCheck:
         cluster = served_by.pin.headers.get(CLUSTER_HEADER)
         for member in list(self._unchecked):
             if str(member) in own or not cluster:
+                self._silent.discard(member)
                 self._unchecked.discard(member)
             else:
                 in_background(functools.partial(self._compare, member, served_by, cluster), awaited=TICK)
@@ -61,7 +64,10 @@ class AddressCheck:
         unpinned = copy.copy(member)
         unpinned.pin = ClusterPin()
         status = Request(unpinned, self._credentials).send("/v1/status", None, CHECK_TIMEOUT)
-        if not isinstance(status, Error) and has_leader(status) and (other := status["cluster"]["cluster"]) != cluster:
+        other = status["cluster"]["cluster"] if not isinstance(status, Error) and has_leader(status) else None
+        if other == cluster:
+            self._silent.discard(member)
+        elif other:
             self._error = (
                 f"the addresses lead to two clusters ({cluster} at {served_by.describe()} and {other} at "
                 f"{member.describe()}), so a job could run in each; list only one, or choose one with cluster_id"

@@ -37,6 +37,7 @@ type initOptions struct {
 	cmd        *cobra.Command
 	findMember MemberFinder
 	convert    bool
+	allow      string // a cluster's name
 }
 
 func newArbiterInit(findMember MemberFinder) *cobra.Command {
@@ -54,14 +55,21 @@ on this machine has used the stores, it refuses without --yes.
 With --table, it allows members with --arbiter dynamodb to start a cluster in a
 table that coordd arbiter create-table did not create.
 
+The first cluster in an arbiter may have any name. Each further one needs
+--allow-cluster, so that a mistyped --arbiter-name cannot start a second cluster.
+
 To keep the tokens and run records of a cluster that uses one table, stop its
 members, list that table as one of the stores, and pass --convert.`,
 		Example: `  export COORDD_ARBITER='dynamodb://coordd?region=eu-central-1&site=aws
     azblob://myaccount/coordd?site=azure postgres://coordd@db.example.com/coordd?site=gcp'
   coordd arbiter init
+  coordd arbiter init --allow-cluster staging
   coordd arbiter init --table coordd --region eu-central-1`,
 		Args: cobra.NoArgs,
 	}, func(ctx context.Context, stores []replicated.Replica, _ replicated.Replica, opts replicated.Options) error {
+		if o.cmd.Flags().Changed("allow-cluster") && !arbiter.ValidClusterName(o.allow) {
+			return cli.Usagef("invalid --allow-cluster %q: want 1 to 63 letters, digits, - and _", o.allow)
+		}
 		if stores[0].Plain {
 			return o.initPlain(ctx, stores[0], opts)
 		}
@@ -70,6 +78,7 @@ members, list that table as one of the stores, and pass --convert.`,
 	o.store.Kind.Options = []string{cli.DynamoDBArbiter} // as in a member's environment
 	o.store.RegisterTable(o.cmd.Flags())
 	o.cmd.Flags().BoolVar(&o.convert, "convert", false, "keep the existing cluster that one of the stores holds")
+	o.cmd.Flags().StringVar(&o.allow, "allow-cluster", "", "let a further cluster with this --arbiter-`name` start")
 	return o.cmd
 }
 
@@ -85,8 +94,26 @@ func (o *initOptions) initPlain(ctx context.Context, table replicated.Replica, o
 	} else if errors.Is(err, arbiter.ErrNotInitialized) {
 		err = o.initialize(ctx, table.Store, []replicated.Replica{table}, opts)
 	}
+	if err == nil {
+		err = o.allowCluster(ctx, table.Store, opts)
+	}
 	opts.Step([]string{table.Name})
 	return err
+}
+
+// allowCluster applies --allow-cluster.
+func (o *initOptions) allowCluster(ctx context.Context, s arbiter.Store, opts replicated.Options) error {
+	if o.allow == "" {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, registerTimeout)
+	defer cancel()
+	changed, err := arbiter.AllowCluster(ctx, s, o.allow)
+	if !changed {
+		return err
+	}
+	fmt.Fprintf(o.cmd.ErrOrStderr(), "Members may now start the cluster %q.\n", o.allow)
+	return opts.Confirm(replicated.Plan{}) // it only records the change
 }
 
 // initSet makes stores with URLs an arbiter.
@@ -120,15 +147,26 @@ func (o *initOptions) initSet(ctx context.Context, stores []replicated.Replica, 
 		}
 		return confirm(p)
 	}
-	if err := replicated.Init(ctx, planned, opts); err != nil || created || o.convert {
+	if err := replicated.Init(ctx, planned, opts); err != nil {
 		return err
 	}
-
-	// A set without InitKey has lost it, or is older than that register. Scripts run init at every start, so
-	// only an operator may declare which.
+	opts.Confirm = confirm
 	set := replicated.New(stores, nil)
 	defer set.Close()
 	defer set.Wait() // for the write to a slower store
+	if !created && !o.convert {
+		if err := o.initExisting(ctx, set, stores, opts); err != nil {
+			return err
+		}
+	}
+	return o.allowCluster(ctx, set, opts)
+}
+
+// initExisting initializes a set without InitKey. That has lost it, or is older than that register. Scripts run init
+// at every start, so only an operator may declare which.
+func (o *initOptions) initExisting(
+	ctx context.Context, set arbiter.Store, stores []replicated.Replica, opts replicated.Options,
+) error {
 	if err := checkInitialized(ctx, set); !errors.Is(err, arbiter.ErrNotInitialized) {
 		return err
 	} else if !o.yes && !interactive(o.cmd) {
@@ -136,7 +174,6 @@ func (o *initOptions) initSet(ctx context.Context, stores []replicated.Replica, 
 			"run coordd arbiter recover. Otherwise, pass --yes to allow one.")
 		return nil
 	}
-	opts.Confirm = confirm
 	return o.initialize(ctx, set, stores, opts)
 }
 

@@ -238,8 +238,10 @@ func TestOnlyAnOperatorInitializesAnExistingSet(t *testing.T) {
 	set.Wait()
 	o := initOptions{cmd: &cobra.Command{}, findMember: func(context.Context) (*LocalMember, error) { return nil, nil }}
 	o.cmd.SetErr(io.Discard)
-	for _, want := range []error{arbiter.ErrNotInitialized, nil} {
-		o.yes = want == nil
+	for _, want := range []error{arbiter.ErrNotInitialized, arbiter.ErrNameUnknown, nil} {
+		if o.yes = errors.Is(want, arbiter.ErrNameUnknown); want == nil {
+			o.allow = "new"
+		}
 		err := o.initSet(t.Context(), stores, replicated.Options{Confirm: func(replicated.Plan) error { return nil }})
 		if got := arbiter.CheckBootstrap(t.Context(), set, "new"); err != nil || !errors.Is(got, want) {
 			t.Errorf("--yes=%v: init returned %v, and a bootstrap %v; want %v", o.yes, err, got, want)

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -59,6 +60,25 @@ func (c *ClientFlags) Env() []string {
 	return env
 }
 
+// jobClusterVar names the cluster that holds a job's lease, and the addresses at which the job found it.
+const jobClusterVar = "COORDD_JOB_CLUSTER"
+
+// JobEnv returns the variable that keeps nested commands in the given cluster, even if an address that was silent
+// leads to another. Unlike --cluster-id, it does not apply to a command that is given other addresses.
+func (c *ClientFlags) JobEnv(cluster leases.ID) string {
+	return jobClusterVar + "=" + cluster.String() + "@" + c.Addrs.String()
+}
+
+// clusterID returns the only cluster to use, or zero.
+func (c *ClientFlags) clusterID() leases.ID {
+	id, addrs, _ := strings.Cut(os.Getenv(jobClusterVar), "@")
+	if !leases.ID(c.cluster).IsZero() || len(c.Addrs) == 1 || addrs != c.Addrs.String() {
+		return leases.ID(c.cluster)
+	}
+	cluster, _ := leases.ParseID(id)
+	return cluster
+}
+
 // Dial returns a connection to the cluster. It connects on first use.
 func (c *ClientFlags) Dial() (*transport.Conn, error) { return c.dial(transport.DialConfig{}) }
 
@@ -81,7 +101,7 @@ func CheckAddrs(ctx context.Context, b leases.Backend) error {
 // CheckAddrsFirst is CheckAddrs for a command whose first call changes something. It waits for a response, because
 // the check finds nothing during an outage.
 func (c *ClientFlags) CheckAddrsFirst(ctx context.Context, conn *transport.Conn) error {
-	if len(c.Addrs) == 1 || !leases.ID(c.cluster).IsZero() {
+	if len(c.Addrs) == 1 || !c.clusterID().IsZero() {
 		return nil
 	}
 	if _, err := conn.Status(ctx, ""); err != nil {
@@ -110,7 +130,7 @@ func (c *ClientFlags) dial(cfg transport.DialConfig) (*transport.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	cfg.Addrs, cfg.Cluster, cfg.TLS, cfg.FailOnMismatch = c.Addrs, leases.ID(c.cluster), tls, true
+	cfg.Addrs, cfg.Cluster, cfg.TLS, cfg.FailOnMismatch = c.Addrs, c.clusterID(), tls, true
 	return transport.Dial(cfg)
 }
 

@@ -34,7 +34,7 @@ type Config struct {
 	// Store is the local cluster's arbiter. Run does not close it. The default is a new in-memory
 	// store. The cloud-lost drill always uses three in-memory stores instead.
 	Store arbiter.Store
-	// Cluster is the prefix of a unique name, "drill" by default. The name identifies a local
+	// Cluster is an optional part of a unique name, after "drill-". The name identifies a local
 	// cluster in the arbiter, or the drill's leases in a staging cluster.
 	Cluster string
 	// Seed determines the choice of nodes, lease names and job durations, but not the timing.
@@ -52,7 +52,7 @@ func (c *Config) setDefaults() {
 	}
 	c.Clock = cmp.Or(c.Clock, clock.System())
 	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
-	c.Cluster = cmp.Or(c.Cluster, "drill") + "-" + strings.ToLower(crand.Text()[:8])
+	c.Cluster = arbiter.DrillPrefix + strings.TrimPrefix(c.Cluster+"-", "-") + strings.ToLower(crand.Text()[:8])
 }
 
 // Run runs the named drill. If progress is not nil, Run calls it for each event, in order. It must

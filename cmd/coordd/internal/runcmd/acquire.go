@@ -133,7 +133,7 @@ func (j *job) checkCluster(ctx context.Context, info leases.Info) error {
 	if err := cli.CheckAddrs(ctx, j.backend); err != nil {
 		return err
 	}
-	j.connected = true
+	j.connected, j.connEnv = true, append(j.connEnv, j.conn.JobEnv(info.Cluster))
 	if leases.DomainOf(j.name) != "" { // its delegate renews it during takeovers and elections
 		return nil
 	}

@@ -180,4 +180,7 @@ func (v clearedView) WriteText(w io.Writer) {
 		what = fmt.Sprintf("key %q has no record, and may now run once", v.Cleared.Key)
 	}
 	fmt.Fprintf(w, "cleared: %s\nto run it now, use coordd run with --once %s\n", what, cli.ShellQuote(v.Cleared.Key))
+	if v.Cleared.Unsaved() {
+		fmt.Fprintln(w, "its final state was not saved, so the next run of any key starts from the state before it")
+	}
 }

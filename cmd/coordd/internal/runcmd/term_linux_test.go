@@ -339,6 +339,7 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.start(name, "--ttl 9s --checkpoint-dir "+here)
 			o.await("keeping the lease")
 			o.endLease()
+			o.await("lease lost; still trying")
 			other := &outageJob{Node: n, t: o.t, session: leases.NewID(), ended: make(chan term, 1)}
 			other.script = "echo later >" + elsewhere + "/cursor"
 			other.start(name, "--once next --checkpoint-dir "+elsewhere)

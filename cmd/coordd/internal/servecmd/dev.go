@@ -40,7 +40,6 @@ const (
 	devRebootstrapAfter = 5 * time.Second
 	devStartTimeout     = 15 * time.Second
 	devStopTimeout      = 5 * time.Second
-	devPrefix           = "dev-" // of the cluster's name in the arbiter
 )
 
 // NewDev returns the dev command.
@@ -68,11 +67,11 @@ func NewDev() *cobra.Command {
 			if err := rejectZeros(cmd.Flags()); err != nil {
 				return err
 			}
-			store.Name = cmp.Or(store.Name, devPrefix+strings.ToLower(rand.Text()[:8]))
-			if !strings.HasPrefix(store.Name, devPrefix) {
+			store.Name = cmp.Or(store.Name, arbiter.DevPrefix+strings.ToLower(rand.Text()[:8]))
+			if !strings.HasPrefix(store.Name, arbiter.DevPrefix) {
 				return cli.Usagef(
 					"invalid --arbiter-name %q: it must start with %s to avoid joining a production cluster",
-					store.Name, devPrefix,
+					store.Name, arbiter.DevPrefix,
 				)
 			}
 			level := new(slog.LevelVar) // defaults to Info

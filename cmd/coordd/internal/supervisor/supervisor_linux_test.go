@@ -452,7 +452,7 @@ func TestLeftoverProcessesGetTermThenKill(t *testing.T) {
 
 func TestCommandIsKilledWithoutFileDescriptors(t *testing.T) {
 	t.Parallel()
-	x := wrap(t, nil, "sh", "-c", "sleep 300 & echo ready; wait")
+	x := wrap(t, nil, "sh", "-c", `sleep 300 & setsid sh -c 'setsid sh -c "echo ready; exec sleep 300" & wait' & wait`)
 	x.ready()
 	if err := unix.Prlimit(x.supervisor(), unix.RLIMIT_NOFILE, &unix.Rlimit{Cur: 3, Max: 3}, nil); err != nil {
 		t.Fatal(err)

@@ -4,11 +4,14 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
+	"math"
 	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -23,12 +26,18 @@ type tree struct {
 	spare   map[int]bool         // children of this process that do not belong to the tree
 }
 
+// orphanList lists the children of the main thread, which adopts all orphans. It stays open, so that kill finds them
+// without a free file descriptor.
+var orphanList = sync.OnceValues(func() (*os.File, error) {
+	return os.Open(fmt.Sprintf("/proc/self/task/%d/children", os.Getpid()))
+})
+
 // becomeSubreaper makes this process the parent of its orphaned descendants.
 func becomeSubreaper() error {
 	if err := unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0); err != nil {
 		return fmt.Errorf("become a child subreaper (needs Linux 3.4): %w", err)
 	}
-	if _, err := os.ReadFile("/proc/thread-self/children"); err != nil {
+	if _, err := orphanList(); err != nil {
 		return fmt.Errorf("find child processes (needs /proc and CONFIG_PROC_CHILDREN): %w", err)
 	}
 	return nil
@@ -107,8 +116,7 @@ func (t *tree) kill() {
 }
 
 // killGroup kills the command's process group atomically, so forks cannot outrun it. An unreaped
-// child in the group proves that the group ID has not been reused. Unlike a search of /proc, this
-// needs no free file descriptor.
+// child in the group proves that the group ID has not been reused.
 func (t *tree) killGroup() {
 	const peek = unix.WEXITED | unix.WNOHANG | unix.WNOWAIT | unix.WALL
 	if t.command != 0 && unix.Waitid(unix.P_PGID, t.command, new(unix.Siginfo), peek, nil) == nil {
@@ -136,14 +144,19 @@ func signalBranch(parent, pid int, sig syscall.Signal) {
 // children lists the children of each thread of process pid.
 func children(pid int) map[int]bool {
 	out := map[int]bool{}
-	tasks, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid))
-	for _, task := range tasks {
-		list, _ := os.ReadFile(task)
+	add := func(list []byte, _ error) {
 		for field := range strings.FieldsSeq(string(list)) {
 			if child, err := strconv.Atoi(field); err == nil {
 				out[child] = true
 			}
 		}
+	}
+	tasks, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid))
+	for _, task := range tasks {
+		add(os.ReadFile(task))
+	}
+	if f, err := orphanList(); err == nil && pid == os.Getpid() {
+		add(io.ReadAll(io.NewSectionReader(f, 0, math.MaxInt64)))
 	}
 	return out
 }
