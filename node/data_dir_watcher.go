@@ -2,6 +2,7 @@ package node
 
 import (
 	"fmt"
+	"strings"
 	"time"
 )
 
@@ -50,7 +51,7 @@ func (w dataDirWatcher) report(err error) {
 // dataDirError returns why the last check failed, or "".
 func (e *env) dataDirError() string {
 	if err := e.dataDirErr.Load(); err != nil {
-		return (*err).Error()
+		return strings.ToValidUTF8((*err).Error(), "?") // a protobuf string must be valid
 	}
 	return ""
 }

@@ -5,12 +5,14 @@ import (
 	"errors"
 	"log/slog"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -28,8 +30,8 @@ func TestDataDirWatcherReportsFailuresAndHangs(t *testing.T) {
 				t.Errorf("got %q, want %q", got, text)
 			}
 		}
-		results <- errors.New("read-only")
-		want("read-only")
+		results <- errors.New("\xff is read-only")
+		want("? is read-only")
 		results <- nil
 		want("")
 		time.Sleep(10 * dataDirPoll)
@@ -43,10 +45,10 @@ func TestDataDirWatcherReportsFailuresAndHangs(t *testing.T) {
 	})
 }
 
-func TestMembersReportADeletedDataDir(t *testing.T) {
+func TestMembersReportADeletedLog(t *testing.T) {
 	t.Parallel()
 	p := newDiskCluster(t, false)
-	if err := os.RemoveAll(p.configs[2].DataDir); err != nil {
+	if err := os.Remove(filepath.Join(p.configs[2].DataDir, identity.LogFile)); err != nil {
 		t.Fatal(err)
 	}
 	for _, n := range p.nodes {

@@ -51,7 +51,7 @@ func (lm *localMember) openStorage() (boltstore.Storage, error) {
 // checkFiles verifies that dir has the files that self refers to, and updates their versions in
 // self. It skips files that the node is about to discard. The files must be closed.
 func checkFiles(dir string, self *identity.Identity) (err error) {
-	if self.Log.ID != "" && !self.Discard && !self.Bootstrapping {
+	if self.HasLog() {
 		self.Log, err = boltfile.Version(filepath.Join(dir, identity.LogFile), self.Log)
 	}
 	if err == nil && self.Checkpoints.ID != "" && !self.Cluster.IsZero() {

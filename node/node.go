@@ -121,7 +121,7 @@ func (n *Node) start(ctx context.Context) error {
 	n.loops.Go(n.links.run)
 	n.loops.Go(n.certificates.run)
 	if dir, onDisk := n.local.identities.(*identity.Dir); onDisk {
-		n.loops.Go(dataDirWatcher{n.env, dir.Touch}.run)
+		n.loops.Go(dataDirWatcher{n.env, func() error { return dir.Touch(n.local.identity()) }}.run)
 	}
 	n.loops.Go(func() { n.cfg.Policy.Run(n.ctx, n.log) })
 	n.syncer.Run(&n.loops)

@@ -55,7 +55,7 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 	for _, m := range v.members {
 		if m.Reachable && m.DataDirError != "" {
 			add(m.Name+" cannot use its data directory: "+m.DataDirError,
-				"check its disk and its limit on open files; if files were deleted, replace its data directory")
+				"check its disk and open files, and read CoorddDataDirUnusable in the runbook before it restarts")
 		}
 		if offset := time.Duration(m.ClockOffsetMs) * time.Millisecond; m.Reachable && offset != 0 {
 			add(fmt.Sprintf("the clock of %s differs from the cluster's time by %v", m.Name, offset.Round(time.Second)),

@@ -9,7 +9,6 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -107,15 +106,28 @@ func Open(dir, name string) (*Dir, error) {
 	return f, nil
 }
 
-// Touch checks that the identity file can still be opened and changed. It sets the file's access time, so it blocks
-// while the file system is frozen.
-func (f *Dir) Touch() error {
-	path := filepath.Join(f.dir, identityFile)
-	file, err := os.Open(path)
+// Touch checks that the directory can still be opened and changed, and so can the identity and the log if self has
+// one. It sets the times of the lock file, so it blocks while the file system is frozen.
+func (f *Dir) Touch(self Identity) error {
+	dir, err := os.Open(f.dir)
 	if err != nil {
 		return err
 	}
-	return errors.Join(file.Close(), os.Chtimes(path, time.Now(), time.Time{}))
+	_ = dir.Close()
+	paths := []string{f.dir}
+	if self.HasLog() {
+		paths = append(paths, filepath.Join(f.dir, identityFile), filepath.Join(f.dir, LogFile))
+	}
+	for _, path := range paths {
+		if err := unix.Faccessat(unix.AT_FDCWD, path, unix.W_OK, unix.AT_EACCESS); err != nil {
+			return &fs.PathError{Op: "access", Path: path, Err: err}
+		}
+	}
+	lock := filepath.Join(f.dir, lockFile)
+	if err := unix.Utimes(lock, nil); err != nil {
+		return &fs.PathError{Op: "touch", Path: lock, Err: err}
+	}
+	return nil
 }
 
 // Peek reads the identity in a data directory without locking it.

@@ -320,3 +320,14 @@ func TestHoldLock(t *testing.T) {
 	fmt.Println("locked")
 	os.Stdin.Read(make([]byte, 1))
 }
+
+func TestTouchNeedsNoIdentityBeforeTheNodeJoins(t *testing.T) {
+	dir := t.TempDir()
+	f := open(t, dir, "a")
+	if err := f.Touch(New("a")); err != nil {
+		t.Error(err)
+	}
+	if err := errors.Join(os.Remove(filepath.Join(dir, lockFile)), f.Touch(New("a"))); !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("in an emptied directory: got %v, want a missing file", err)
+	}
+}

@@ -125,3 +125,6 @@ func (id Identity) clone() Identity {
 	}
 	return id
 }
+
+// HasLog reports whether the node has a log that it is not about to discard.
+func (id Identity) HasLog() bool { return id.Log.ID != "" && !id.Discard && !id.Bootstrapping }

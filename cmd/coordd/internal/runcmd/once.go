@@ -56,13 +56,7 @@ func (f *onceFlags) validate(elect bool, given func(flag string) bool) error {
 // readRuns reads the runs that a restore depends on. It reports whether the key is known to be completed, so that no
 // directory is restored for nothing. startRun makes the decision that counts.
 func (j *job) readRuns(c *client.Client, lease *client.Lease) (isCompleted bool, err error) {
-	if j.dir.path == "" || j.elect {
-		return false, nil
-	}
-	if j.once.key == "" { // it may be a keyed job that is started by hand, but it does not require an arbiter
-		ctx, cancel := cli.WithTimeout(lease.Context(), cli.AnyReadTimeout)
-		defer cancel()
-		j.recent, _ = c.RecentRuns(ctx, j.name, runs.ManualPrefix)
+	if j.once.key == "" || j.dir.path == "" {
 		return false, nil
 	}
 	ctx, cancel := j.withWait(lease.Context())

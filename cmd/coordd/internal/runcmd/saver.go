@@ -99,7 +99,11 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 				view.Winner.Dot, s.job.dir.key, err))
 		}
 	}
-	if resumed, err := s.resume(ctx, view.Winner, files); resumed || err != nil {
+	unsaved, err := s.unsavedRun(ctx, c, saved)
+	if err != nil {
+		return err
+	}
+	if resumed, err := s.resume(ctx, unsaved, view.Winner, files); resumed || err != nil {
 		return err
 	}
 	if n := len(view.Others); n > 0 {

@@ -17,12 +17,13 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// fakeCluster is a backend that only serves checkpoints.
+// fakeCluster is a backend that has only checkpoints.
 type fakeCluster struct {
 	leases.Backend
 	of fakeCheckpoints
@@ -30,12 +31,28 @@ type fakeCluster struct {
 
 func (l fakeCluster) Checkpoints() checkpoints.Backend { return l.of }
 
+func (l fakeCluster) Runs() runs.Backend { return noRuns{down: l.of.runsDown} }
+
+// noRuns is the backend of a cluster without an arbiter, or with one that is down.
+type noRuns struct {
+	runs.Backend
+	down bool
+}
+
+func (r noRuns) List(context.Context, runs.ListRequest) (runs.Page, error) {
+	if r.down {
+		return runs.Page{}, &leases.UnavailableError{Reason: "the arbiter is down"}
+	}
+	return runs.Page{}, leases.ErrInvalid
+}
+
 type fakeCheckpoints struct {
 	checkpoints.Backend
-	down    bool     // fail every read
-	missing []string // members that a read does not reach
-	lost    bool
-	values  []checkpoints.Value
+	down     bool     // fail every read
+	missing  []string // members that a read does not reach
+	lost     bool
+	runsDown bool // fail reads of the run records
+	values   []checkpoints.Value
 }
 
 func (s fakeCheckpoints) Get(
@@ -138,6 +155,11 @@ func TestSaverRestore(t *testing.T) {
 			name: "down with --restore any", stored: fakeCheckpoints{down: true}, any: true, code: cli.ExitUnavailable,
 			left: "b=1", wantText: "cluster is down",
 		},
+		{
+			name: "a key may have left newer state", stored: fakeCheckpoints{runsDown: true}, code: cli.ExitUnavailable,
+			left: "b=1", wantText: "the arbiter is down",
+		},
+		{name: "no run records with --restore any", stored: fakeCheckpoints{runsDown: true}, any: true},
 		{
 			name: "not a directory", stored: fakeCheckpoints{values: []checkpoints.Value{invalid}},
 			code: cli.ExitInternal, left: "b=1", wantText: "malformed",

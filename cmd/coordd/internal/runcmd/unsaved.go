@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
@@ -36,11 +37,11 @@ func (s *saver) mark(write func(*savedir.Dir, savedir.Mark) error) {
 }
 
 // readMark reports whether the directory has the state of a run. See savedir.Dir.ReadMark for the other results.
-func (s *saver) readMark(r runs.Run) (here bool, checkpoint string, removed []string, _ error) {
+func (s *saver) readMark(r runs.Run, saved savedir.Files) (here bool, checkpoint, lost string, _ error) {
 	var m savedir.Mark
-	var gone []string
-	if err := s.job.disk.do(0, func() (err error) { m, gone, err = s.dir.ReadMark(); return err }); err != nil {
-		return false, "", nil, err
+	var gone string
+	if err := s.job.disk.do(0, func() (err error) { m, gone, err = s.dir.ReadMark(saved); return err }); err != nil {
+		return false, "", "", err
 	}
 	return m.Token == r.Token.String(), m.Checkpoint, gone, nil
 }
@@ -93,7 +94,7 @@ func (s *saver) tryNewLease(ctx context.Context, c *client.Client) error {
 		return err
 	}
 	recent, listErr := c.RecentRuns(ctx, j.name, j.once.key)
-	here, _, _, err := s.readMark(j.attempt)
+	here, _, _, err := s.readMark(j.attempt, nil)
 	if err := cmp.Or(listErr, err); err != nil {
 		return err
 	}
@@ -107,19 +108,41 @@ func (s *saver) tryNewLease(ctx context.Context, c *client.Client) error {
 // isLater reports whether v was saved after a run's lease had ended.
 func isLater(v *checkpoints.Version, r runs.Run) bool { return v != nil && v.Value.Token > r.Token }
 
-// resume saves the directory in place of restoring it, if it has newer state than the checkpoint's winner, whose
-// content is files. It reports whether it did. If that state cannot be had, it fails unless --restore any is set.
-func (s *saver) resume(ctx context.Context, winner *checkpoints.Version, files savedir.Files) (resumed bool, _ error) {
+// unsavedRun returns the run whose state a restore of saved must not discard, if its Unsaved method reports true.
+//
+// A run without a key may be a keyed job that was started by hand. It reads the records only now, because it needs
+// the arbiter only if its restore does. It may also be another job under the same lease, so any later success counts.
+func (s *saver) unsavedRun(ctx context.Context, c *client.Client, saved *client.Checkpoint) (runs.Run, error) {
 	j := s.job
-	run := runs.LastCompleted(slices.DeleteFunc(slices.Clone(j.recent), func(r runs.Run) bool { return !r.Unsaved() }))
+	switch {
+	case j.once.key != "":
+		isSaved := func(r runs.Run) bool { return !r.Unsaved() }
+		return runs.LastCompleted(slices.DeleteFunc(slices.Clone(j.recent), isSaved)), nil
+	case j.elect || !saved.Complete() || saved.WithoutArbiter():
+		return runs.Run{}, nil
+	}
+	ctx, cancel := cli.WithFlagTimeout(ctx, j.dir.wait, "--restore-wait")
+	defer cancel()
+	recent, err := c.RecentRuns(ctx, j.name, runs.ManualPrefix)                 // any key will do
+	if errors.Is(err, leases.ErrInvalid) || j.dir.restore.Value == restoreAny { // the cluster may have no arbiter
+		err = nil
+	}
+	return runs.LastCompleted(recent), err
+}
+
+// resume saves the directory in place of restoring it, if run left newer state than the checkpoint's winner, whose
+// content is files. It reports whether it did. If that state cannot be had, it fails unless --restore any is set.
+func (s *saver) resume(
+	ctx context.Context, run runs.Run, winner *checkpoints.Version, files savedir.Files,
+) (resumed bool, _ error) {
+	j := s.job
 	if !run.Unsaved() || isLater(winner, run) {
 		return false, nil
 	}
-	here, checkpoint, removed, err := s.readMark(run)
+	here, checkpoint, lost, err := s.readMark(run, files)
 	if err != nil {
 		return false, err
 	}
-	lost := slices.IndexFunc(files, func(f savedir.File) bool { return slices.Contains(removed, f.Name) })
 	switch {
 	case here && checkpoint != string(j.dir.key):
 		return false, errs.Errorf(checkpoints.ErrStateLost,
@@ -129,9 +152,9 @@ func (s *saver) resume(ctx context.Context, winner *checkpoints.Version, files s
 	case !here:
 		return false, s.refuseOlderState(errUnsavedElsewhere, fmt.Sprintf("%v, but its final state is not saved", run),
 			"run the job in its --checkpoint-dir there")
-	case lost >= 0:
+	case lost != "":
 		return false, s.refuseOlderState(checkpoints.ErrStateLost,
-			fmt.Sprintf("the unsaved state of key %q has lost %s", run.Key, files[lost].Name), "put it back")
+			fmt.Sprintf("the unsaved state of key %q has lost %s", run.Key, lost), "put it back")
 	}
 	return s.saveStateOf(ctx, run)
 }

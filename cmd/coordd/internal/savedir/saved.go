@@ -84,8 +84,8 @@ func (d *Dir) readDigests() (saved []digest) {
 // Mark names the run whose state the directory has. The next Restore removes it.
 type Mark struct {
 	Token      string   `json:"token"`
-	Checkpoint string   `json:"checkpoint"`      // the name that the state is saved under
-	Files      []string `json:"files,omitempty"` // see MarkUnsaved
+	Checkpoint string   `json:"checkpoint"` // the name that the state is saved under
+	Files      []string `json:"files"`      // nil if unknown; see MarkUnsaved
 }
 
 // Mark records that a run is about to use the directory. It does not sync.
@@ -97,9 +97,12 @@ func (d *Dir) writeMark(m Mark, sync bool) error {
 }
 
 // MarkUnsaved is Mark for a final state that has no other copy. It syncs the files, and records their names.
-func (d *Dir) MarkUnsaved(m Mark) (err error) {
-	m.Files, err = d.names(noLimit)
-	for _, name := range m.Files {
+func (d *Dir) MarkUnsaved(m Mark) error {
+	names, err := d.names(noLimit)
+	if err == nil {
+		m.Files = append([]string{}, names...)
+	}
+	for _, name := range names {
 		f, _, openErr := d.open(name)
 		if openErr == nil { // a save reports the others
 			err = errors.Join(err, f.Sync(), f.Close(), d.step("synced "+name))
@@ -108,23 +111,26 @@ func (d *Dir) MarkUnsaved(m Mark) (err error) {
 	return errors.Join(err, d.writeMark(m, true), d.sync(""))
 }
 
-// ReadMark returns the mark, which is zero if there is none, and those of its files that have been removed since.
-func (d *Dir) ReadMark() (m Mark, removed []string, err error) {
+// ReadMark returns the mark, which is zero if there is none, and a file of the last save that may have been removed
+// since the run ended. If a full disk prevented MarkUnsaved, that is any missing one.
+func (d *Dir) ReadMark(saved Files) (m Mark, removed string, err error) {
 	f, _, err := d.open(runName)
 	if errors.Is(err, fs.ErrNotExist) {
-		return m, nil, nil
+		return m, "", nil
 	} else if err != nil {
-		return m, nil, err
+		return m, "", err
 	}
 	defer f.Close()
 	if json.NewDecoder(f).Decode(&m) != nil {
-		return Mark{}, nil, nil
+		return Mark{}, "", nil
 	}
 	names, err := d.names(noLimit)
-	return m, slices.DeleteFunc(slices.Clone(m.Files), func(name string) bool {
-		_, found := slices.BinarySearch(names, name)
-		return found
-	}), err
+	for _, f := range saved {
+		if !slices.Contains(names, f.Name) && (m.Files == nil || slices.Contains(m.Files, f.Name)) {
+			return m, f.Name, err
+		}
+	}
+	return m, "", err
 }
 
 // remove removes a file if it exists.
