@@ -22,6 +22,7 @@ type testCA struct {
 	key    *ecdsa.PrivateKey
 	dir    string
 	caFile string
+	chain  [][]byte // follows each certificate that it issues
 }
 
 func newTestCA(t testing.TB) *testCA {
@@ -53,10 +54,14 @@ func (a *testCA) sign(cert *x509.Certificate, key *ecdsa.PrivateKey) []byte {
 	return der
 }
 
-func (a *testCA) write(name, kind string, der []byte) string {
+func (a *testCA) write(name, kind string, ders ...[]byte) string {
 	a.t.Helper()
+	var data []byte
+	for _, der := range ders {
+		data = append(data, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der})...)
+	}
 	path := filepath.Join(a.dir, name)
-	if err := os.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600); err != nil {
+	if err := os.WriteFile(path, data, 0o600); err != nil {
 		a.t.Fatal(err)
 	}
 	return path
@@ -80,5 +85,6 @@ func (a *testCA) issue(name string, changes ...func(*x509.Certificate)) (certFil
 	if err != nil {
 		a.t.Fatal(err)
 	}
-	return a.write(name+".pem", "CERTIFICATE", a.sign(cert, key)), a.write(name+".key", "EC PRIVATE KEY", der)
+	chain := append([][]byte{a.sign(cert, key)}, a.chain...)
+	return a.write(name+".pem", "CERTIFICATE", chain...), a.write(name+".key", "EC PRIVATE KEY", der)
 }

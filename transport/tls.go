@@ -296,11 +296,16 @@ func (k *keyPair) replace(cert *tls.Certificate) (err error) {
 		if time.Now().Before(cert.Leaf.NotBefore) {
 			k.retryAt = cert.Leaf.NotBefore
 		}
-		if err = cmp.Or(checkValidity(cert.Leaf), checkValidity(expiring)); err == nil && k.memberHost != nil {
+		_, unknown := errors.AsType[x509.UnknownAuthorityError](chainErr)
+		switch err = cmp.Or(checkValidity(cert.Leaf), checkValidity(expiring)); {
+		case err != nil:
+		case k.trusted && chainErr != nil && !unknown: // such as an intermediate that its CA may not sign
+			err = chainErr
+		case k.memberHost == nil: // the members may trust a CA that a client does not
+		case k.trusted && unknown:
+			err = fmt.Errorf("%w; add its CA to the CA file, and restart the members", chainErr)
+		default:
 			err = checkMember(cert.Leaf, *k.memberHost)
-			if _, unknown := errors.AsType[x509.UnknownAuthorityError](chainErr); unknown && k.trusted {
-				err = fmt.Errorf("%w; add its CA to the CA file, and restart the members", chainErr)
-			}
 		}
 	}
 	if err != nil {

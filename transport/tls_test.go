@@ -358,7 +358,10 @@ func TestUnreadableCertificateIsTriedAgain(t *testing.T) {
 
 func TestMemberKeepsItsCertificateIfPeersWouldRejectTheNewOne(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		ca, other := newTestCA(t), newTestCA(t)
+		ca, other, intermediate := newTestCA(t), newTestCA(t), newTestCA(t)
+		ca.cert.MaxPathLenZero, intermediate.cert.Subject.CommonName = true, "intermediate"
+		ca.write("ca.pem", "CERTIFICATE", ca.sign(ca.cert, ca.key))
+		intermediate.chain = [][]byte{ca.sign(intermediate.cert, intermediate.key)}
 		certFile, keyFile := ca.issue("n1")
 		loaded, err := transport.LoadTLS(certFile, keyFile, ca.caFile)
 		if err = cmp.Or(err, loaded.CheckMember("127.0.0.1")); err != nil {
@@ -370,6 +373,7 @@ func TestMemberKeepsItsCertificateIfPeersWouldRejectTheNewOne(t *testing.T) {
 			change func(*x509.Certificate)
 		}{
 			{"unknown authority", other, func(*x509.Certificate) {}},
+			{"too many intermediates", intermediate, func(*x509.Certificate) {}},
 			{"not 127.0.0.1", ca, func(c *x509.Certificate) { c.IPAddresses[0] = net.IPv6loopback }},
 			{"clientAuth", ca, func(c *x509.Certificate) { c.ExtKeyUsage = c.ExtKeyUsage[1:] }},
 			{"expired on", ca, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) }},

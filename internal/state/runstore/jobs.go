@@ -426,10 +426,7 @@ func (s *Store) checkRunning(ctx context.Context, lease string, j *job) {
 	if state, err := s.state(ctx, lease); err != nil || state.Held && state.Token == r.Token {
 		return
 	}
-	b, err := s.load(ctx, lease, bucketOf(r.Key))
-	if recorded := b.get(r.Key); recorded.Token == r.Token {
-		r = recorded
-	}
+	r, err := s.reload(ctx, lease, r)
 	if j.add(ended(r)); err == nil {
 		_, _ = s.changeJob(ctx, lease, func(j *job) {
 			if j.listed() { // otherwise the job was just removed

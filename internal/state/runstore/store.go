@@ -327,17 +327,47 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 	if len(page.Runs) > req.Limit {
 		page.Runs, page.Next = slices.Clone(page.Runs[:req.Limit]), cursor(page.Runs[req.Limit-1])
 	}
-	if slices.ContainsFunc(page.Runs, func(r runs.Run) bool { return r.Outcome == runs.Started }) {
-		ctx, cancel := context.WithTimeout(ctx, time.Second) // the records are useful without a serving node
-		defer cancel()
-		state, err := s.state(ctx, req.Lease)
-		for i, r := range page.Runs {
-			if err == nil && (!state.Held || state.Token != r.Token) {
-				page.Runs[i] = ended(r)
-			}
-		}
-	}
+	s.markInterrupted(ctx, req.Lease, page.Runs)
 	return page, nil
+}
+
+// markInterrupted corrects the started runs that have lost their lease, in a list with the latest first. It reads the
+// recent ones again, because they may have ended normally since the list read them.
+func (s *Store) markInterrupted(ctx context.Context, lease string, all []runs.Run) {
+	if !slices.ContainsFunc(all, func(r runs.Run) bool { return r.Outcome == runs.Started }) {
+		return
+	}
+	short, cancel := context.WithTimeout(ctx, time.Second) // the records are useful without a serving node
+	defer cancel()
+	state, err := s.state(short, lease)
+	if err != nil {
+		return
+	}
+	ctx, cancel = context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	_ = forEach(ctx, len(all), func(ctx context.Context, i int) error {
+		r := all[i]
+		if r.Outcome != runs.Started || state.Held && state.Token == r.Token {
+			return nil
+		}
+		var err error
+		if i < runs.MaxRecent {
+			r, err = s.reload(ctx, lease, r)
+		}
+		if err == nil {
+			all[i] = ended(r)
+		}
+		return nil
+	})
+}
+
+// reload returns the record of r's attempt, or r if that is gone or cannot be read.
+func (s *Store) reload(ctx context.Context, lease string, r runs.Run) (runs.Run, error) {
+	b, err := s.load(ctx, lease, bucketOf(r.Key))
+	if recorded := b.get(r.Key); recorded.Token == r.Token {
+		r = recorded
+	}
+	return r, err
 }
 
 // loadRuns returns the runs that req selects, in any order and from all pages.

@@ -27,6 +27,8 @@ type fixture struct {
 	arbiter *faulty.Store
 	now     time.Time
 
+	beforeGet func() // if set, it runs before each read of the lease
+
 	mu    sync.Mutex // guards state
 	state leases.State
 }
@@ -43,6 +45,9 @@ func newFixture() *fixture {
 }
 
 func (f *fixture) Get(context.Context, string) (leases.State, error) {
+	if f.beforeGet != nil {
+		f.beforeGet()
+	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.state, nil
@@ -85,6 +90,29 @@ func (f *fixture) has(t *testing.T, key string) bool {
 		t.Fatal(err)
 	}
 	return len(page.Runs) == 1
+}
+
+func TestRunThatEndsDuringAListIsNotInterrupted(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	var h runs.Holder
+	for _, key := range []string{"crashed", "ends"} {
+		h = f.grant(key)
+		if _, _, err := f.Start(ctx, h, false); err != nil {
+			t.Fatal(err)
+		}
+	}
+	f.beforeGet = func() {
+		f.beforeGet = nil
+		if _, err := f.Finish(ctx, h, 1, runs.Result{}); err != nil {
+			t.Error(err)
+		}
+		f.grant("next")
+	}
+	page, err := f.List(ctx, runs.ListRequest{Lease: "job", Limit: 2})
+	if err != nil || len(page.Runs) != 2 || page.Runs[0].Outcome != runs.Completed ||
+		page.Runs[1].Outcome != runs.Interrupted {
+		t.Errorf("got %v, %v, want a completed and an interrupted run", page.Runs, err)
+	}
 }
 
 func TestAttempts(t *testing.T) {
