@@ -1,6 +1,7 @@
 package arbiter
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -113,11 +114,7 @@ func Initialize(ctx context.Context, s Store) (changed bool, _ error) {
 // store. A store's first cluster does not need it. For any other, a new name may be a mistyped one, and a node with
 // it would start a second cluster that repeats the jobs of the first.
 func AllowCluster(ctx context.Context, s Store, cluster string) (changed bool, _ error) {
-	return updateInit(ctx, s, func(r *initRecord) bool {
-		known := slices.Contains(r.Clusters, cluster) || slices.Contains(r.Allowed, cluster)
-		r.Allowed = append(r.Allowed, cluster)
-		return !known
-	})
+	return updateInit(ctx, s, func(r *initRecord) bool { return r.allow(cluster) })
 }
 
 // MarkUsed records that s holds the named cluster. A node calls it before it uses a root register.
@@ -140,26 +137,52 @@ func Clusters(ctx context.Context, s Store) ([]string, error) {
 // It also matches ErrNameUsed after MarkUsed, ErrNotInitialized for an external store that is not initialized, or
 // ErrNameUnknown. With an empty name, it checks only that s is initialized.
 func CheckBootstrap(ctx context.Context, s Store, cluster string) error {
-	_, isExternal := s.(external)
 	r, _, err := loadInit(ctx, s)
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
+	}
+	return r.checkBootstrap(s, cluster)
+}
+
+// ClaimBootstrap is CheckBootstrap for a node that is about to create the cluster. It records the name of a store's
+// first cluster, so that of two nodes with different names only one succeeds.
+func ClaimBootstrap(ctx context.Context, s Store, cluster string) error {
+	var refused error
+	_, err := updateInit(ctx, s, func(r *initRecord) bool {
+		refused = r.checkBootstrap(s, cluster)
+		return refused == nil && isPermanent(cluster) && r.allow(cluster)
+	})
+	return cmp.Or(err, refused)
+}
+
+func (r *initRecord) checkBootstrap(s Store, cluster string) error {
+	_, isExternal := s.(external)
+	known := slices.DeleteFunc(
+		slices.Concat(r.Clusters, r.Allowed),
+		func(name string) bool { return !isPermanent(name) },
+	)
+	slices.Sort(known)
+	switch {
 	case slices.Contains(r.Clusters, cluster):
 		return refusal(ErrNameUsed)
 	case r.Uninitialized && IsPlain(s):
 		return refusal(ErrNotInitialized)
 	case r.Uninitialized && isExternal:
 		return refusal(errSetEmptied)
-	}
-	others := slices.DeleteFunc(r.Clusters, func(name string) bool { return !isPermanent(name) })
-	if len(others) > 0 && cluster != "" && isPermanent(cluster) && !slices.Contains(r.Allowed, cluster) {
+	case len(known) > 0 && cluster != "" && isPermanent(cluster) && !slices.Contains(known, cluster):
 		return refusal(
 			errs.Errorf(ErrNameUnknown, "the arbiter has no cluster %q, but has %q; correct --arbiter-name, "+
-				"or run coordd arbiter init --allow-cluster %[1]s to start another cluster", cluster, others[0]),
+				"or run coordd arbiter init --allow-cluster %[1]s to start another cluster", cluster, slices.Compact(known)),
 		)
 	}
 	return nil
+}
+
+// allow adds a name, and reports whether it is new.
+func (r *initRecord) allow(cluster string) bool {
+	known := slices.Contains(r.Clusters, cluster) || slices.Contains(r.Allowed, cluster)
+	r.Allowed = append(r.Allowed, cluster)
+	return !known
 }
 
 // refusal matches ErrUnreachable but has only the text of cause, because the store did respond.

@@ -17,7 +17,7 @@ func (a *authorityDriver) checkBootstrap() (root arbiter.Register, _ error) {
 	}
 	ctx, cancel := a.callContext()
 	defer cancel()
-	refused := arbiter.CheckBootstrap(ctx, a.cfg.Arbiter, a.cfg.ArbiterName)
+	refused := arbiter.ClaimBootstrap(ctx, a.cfg.Arbiter, a.cfg.ArbiterName)
 	if errors.Is(refused, arbiter.ErrNameUsed) {
 		if root, err := a.store.Load(ctx, a.key); err != nil || root.Version > 0 {
 			return root, err

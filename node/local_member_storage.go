@@ -54,7 +54,7 @@ func checkFiles(dir string, self *identity.Identity) (err error) {
 	if self.HasLog() {
 		self.Log, err = boltfile.Version(filepath.Join(dir, identity.LogFile), self.Log)
 	}
-	if err == nil && self.Checkpoints.ID != "" && !self.Cluster.IsZero() {
+	if err == nil && self.HasCheckpoints() {
 		self.Checkpoints, err = boltfile.Version(filepath.Join(dir, savefile.Name), self.Checkpoints)
 	}
 	return err

@@ -39,7 +39,7 @@ func (a *addrCheck) result() error {
 // CheckAddrs returns an error that matches leases.ErrInvalid if the configured addresses lead to several clusters
 // that could grant a lease, and DialConfig.Cluster does not choose one. Call it after the first response: it then
 // asks only the addresses that are not those of known members. It waits up to 1s for them. It asks silent ones again
-// in the background, so a later call may fail.
+// in the background, so the result may change.
 //
 // All calls share one check. A call that has waited a quarter of ctx's time for it returns nil.
 func (c *Conn) CheckAddrs(ctx context.Context) error {
@@ -71,13 +71,16 @@ func (c *Conn) CheckAddrs(ctx context.Context) error {
 	return check.result()
 }
 
-// runAddrCheck returns once it has found two clusters or knows the cluster at each address, or c is closed.
+// runAddrCheck returns once it knows that all addresses lead to one cluster, or c is closed.
 func (c *Conn) runAddrCheck() {
 	ids, asked := make([]string, len(c.cfg.Addrs)), sync.OnceFunc(func() { close(c.addrCheck.done) })
 	for delay := minRecheckDelay; ; delay = min(2*delay, maxRecheckDelay) {
 		err := c.compareClusters(ids)
 		c.addrCheck.err.Store(&err)
-		if asked(); err != nil || !slices.Contains(ids, "") {
+		if asked(); err != nil { // a client that runs for months must notice when the other cluster is gone
+			clear(ids)
+			delay = minRecheckDelay
+		} else if !slices.Contains(ids, "") {
 			return
 		}
 		select {

@@ -157,5 +157,10 @@ func TestCheckAddrsAsksASilentAddressAgain(t *testing.T) {
 		if err := c.CheckAddrs(t.Context()); !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("got %v, want two clusters", err)
 		}
+		f.Partition([]string{"client"}, []string{"lost1"})
+		time.Sleep(65 * time.Second)
+		if err := c.CheckAddrs(t.Context()); err != nil {
+			t.Errorf("after the other cluster is gone: %v", err)
+		}
 	})
 }

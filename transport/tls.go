@@ -295,6 +295,8 @@ func (k *keyPair) replace(cert *tls.Certificate) (err error) {
 	if k.loaded != nil {
 		if time.Now().Before(cert.Leaf.NotBefore) {
 			k.retryAt = cert.Leaf.NotBefore
+		} else if chainErr != nil { // one of its CAs may not be valid yet
+			k.retryAt = time.Now().Add(5 * time.Second)
 		}
 		_, unknown := errors.AsType[x509.UnknownAuthorityError](chainErr)
 		switch err = cmp.Or(checkValidity(cert.Leaf), checkValidity(expiring)); {
@@ -311,7 +313,7 @@ func (k *keyPair) replace(cert *tls.Certificate) (err error) {
 	if err != nil {
 		return fmt.Errorf("certificate file %s: %w", k.certFile, err)
 	}
-	k.loaded, k.expiring, k.trusted = cert, expiring, k.trusted || chainErr == nil
+	k.loaded, k.expiring, k.trusted, k.retryAt = cert, expiring, k.trusted || chainErr == nil, time.Time{}
 	return nil
 }
 

@@ -396,6 +396,26 @@ func TestMemberKeepsItsCertificateIfPeersWouldRejectTheNewOne(t *testing.T) {
 	})
 }
 
+func TestCertificateIsLoadedOnceItsIssuerIsValid(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		ca, issuer := newTestCA(t), newTestCA(t)
+		issuer.cert.Subject.CommonName, issuer.cert.NotBefore = "issuer", time.Now().Add(time.Minute)
+		issuer.chain = [][]byte{ca.sign(issuer.cert, issuer.key)}
+		certFile, keyFile := ca.issue("old")
+		newCert, newKey := issuer.issue("new")
+		loaded, err := transport.LoadTLS(certFile, keyFile, ca.caFile)
+		if err := errors.Join(err, os.Rename(newCert, certFile), os.Rename(newKey, keyFile)); err != nil {
+			t.Fatal(err)
+		}
+		for _, want := range []string{"old", "new"} {
+			if s := loaded.Status(); s.Leaf.Subject.CommonName != want {
+				t.Errorf("uses %v after %v, want %s", s.Leaf.Subject, s.ReloadErr, want)
+			}
+			time.Sleep(2 * time.Minute)
+		}
+	})
+}
+
 func TestDerivedKeyDependsOnlyOnLabelAndPrivateKey(t *testing.T) {
 	ca := newTestCA(t)
 	derive := func(certFile, keyFile, label string) string {

@@ -114,6 +114,14 @@ func TestAdminCommandRefusesTwoClusters(t *testing.T) {
 	}
 	wantFailure(t, command(t, slices.Concat([]string{"transfer-leadership", "n1", "--addr", strings.Join(addrs, ",")},
 		own.flags())...), cli.ExitUsage, "2 clusters")
+
+	// A job that holds its lease at neither of them.
+	both := strings.Join(addrs, ",")
+	nested := selfCommand(t, slices.Concat([]string{"transfer-leadership", "n1", "--addr", both}, own.flags())...)
+	nested.Env = append(nested.Env, "COORDD_JOB_CLUSTER="+strings.Repeat("1", 32)+"@"+both)
+	if out, err := nested.CombinedOutput(); err == nil || !strings.Contains(string(out), "wrong cluster") {
+		t.Errorf("inside a job: got %q, %v, want a refusal", out, err)
+	}
 }
 
 func TestExpiredCertificateIsReported(t *testing.T) {

@@ -17,10 +17,11 @@ import (
 
 // File names in a data directory.
 const (
-	LogFile      = "raft.db"       // Raft's log, term and vote
-	SnapshotsDir = "snapshots"     // Raft's snapshots
-	identityFile = "identity.json" // the node's identity
-	lockFile     = "lock"          // locked by the process that uses the directory
+	LogFile         = "raft.db" // Raft's log, term and vote
+	CheckpointsFile = "checkpoints.db"
+	SnapshotsDir    = "snapshots"     // Raft's snapshots
+	identityFile    = "identity.json" // the node's identity
+	lockFile        = "lock"          // locked by the process that uses the directory
 )
 
 // Remedy tells the operator what to do about a damaged data directory.
@@ -106,8 +107,8 @@ func Open(dir, name string) (*Dir, error) {
 	return f, nil
 }
 
-// Touch checks that the directory can still be opened and changed, and so can the identity and the log if self has
-// one. It sets the times of the lock file, so it blocks while the file system is frozen.
+// Touch checks that the directory can still be opened and changed, and so can the files that self refers to. It
+// sets the times of the lock file, so it blocks while the file system is frozen.
 func (f *Dir) Touch(self Identity) error {
 	dir, err := os.Open(f.dir)
 	if err != nil {
@@ -117,6 +118,9 @@ func (f *Dir) Touch(self Identity) error {
 	paths := []string{f.dir}
 	if self.HasLog() {
 		paths = append(paths, filepath.Join(f.dir, identityFile), filepath.Join(f.dir, LogFile))
+	}
+	if self.HasCheckpoints() {
+		paths = append(paths, filepath.Join(f.dir, CheckpointsFile))
 	}
 	for _, path := range paths {
 		if err := unix.Faccessat(unix.AT_FDCWD, path, unix.W_OK, unix.AT_EACCESS); err != nil {

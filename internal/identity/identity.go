@@ -128,3 +128,6 @@ func (id Identity) clone() Identity {
 
 // HasLog reports whether the node has a log that it is not about to discard.
 func (id Identity) HasLog() bool { return id.Log.ID != "" && !id.Discard && !id.Bootstrapping }
+
+// HasCheckpoints reports whether the node has a checkpoint file that it is not about to discard.
+func (id Identity) HasCheckpoints() bool { return id.Checkpoints.ID != "" && !id.Cluster.IsZero() }

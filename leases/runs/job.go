@@ -2,6 +2,7 @@ package runs
 
 import (
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/coordd/coordd/internal/errs"
@@ -86,10 +87,11 @@ func DescribeOffset(ahead time.Duration) string {
 }
 
 // Failing reports whether the latest attempt that has ended failed or was interrupted, or the latest success left its
-// state unsaved.
+// state unsaved. A backfill that succeeds does not hide the failure of a later scheduled time.
 func (j Job) Failing() bool {
-	r, ok := j.lastEnded()
-	return ok && r.Outcome != Completed || LastCompleted(j.Recent).Unsaved()
+	byTime, byToken := j.LastEnded()
+	failed := func(r Run) bool { return r.Outcome != "" && r.Outcome != Completed }
+	return failed(byToken) || failed(byTime) && !ScheduledTime(byTime.Key).IsZero() || LastCompleted(j.Recent).Unsaved()
 }
 
 // LastCompleted returns the completed run with the highest token, or a zero Run.
@@ -102,14 +104,18 @@ func LastCompleted(all []Run) (last Run) {
 	return last
 }
 
-// lastEnded returns the latest run that has an attempt that has ended.
-func (j Job) lastEnded() (Run, bool) {
-	for _, r := range j.Recent {
-		if r.Outcome != Missed && (r.Outcome != Started || r.Attempt > 1) {
-			return r, true
+// LastEnded returns the latest runs with an attempt that has ended: the first in Recent, and the one with the highest
+// token. They differ after a backfill. Both are zero if there is none.
+func (j Job) LastEnded() (byTime, byToken Run) {
+	for _, r := range slices.Backward(j.Recent) {
+		if r.Outcome == Missed || r.Outcome == Started && r.Attempt <= 1 {
+			continue
+		}
+		if byTime = r; r.Token >= byToken.Token {
+			byToken = r
 		}
 	}
-	return Run{}, false
+	return byTime, byToken
 }
 
 // Warning returns what a scheduler should tell its operator, or "".

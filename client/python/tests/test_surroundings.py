@@ -362,6 +362,8 @@ def test_asks_a_silent_address_again(cluster: Cluster, name: str, monkeypatch: p
             pass  # it serves
         with pytest.raises(coordd.Error, match="two clusters"), client.lease(name):
             pass
+    with client.lease(name):
+        pass  # the other cluster is gone
 
 
 def test_stays_with_one_cluster(cluster: Cluster, proxy: Proxy, name: str, monkeypatch: pytest.MonkeyPatch) -> None:

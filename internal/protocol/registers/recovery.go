@@ -120,7 +120,10 @@ func (r *Recovery) Apply(ctx context.Context) error {
 	if err := r.replace(ctx, shardsKey(r.Name, r.next.Cluster), nil); err != nil {
 		return err
 	}
-	return r.replace(ctx, authority.RootKey(r.Name), w.Data)
+	if err := r.replace(ctx, authority.RootKey(r.Name), w.Data); err != nil {
+		return err
+	}
+	return arbiter.MarkUsed(ctx, r.Store, r.Name) // or a member with a mistyped name could start the first cluster
 }
 
 // replace writes a register with a version above all earlier ones, so that no delayed write matches.

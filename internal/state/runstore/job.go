@@ -31,6 +31,7 @@ type job struct {
 	Hidden        bool     `json:"hidden,omitempty"`    // it was removed, and has not run since
 	Removed       string   `json:"removed,omitempty"`   // its schedule then
 	Cleared       string   `json:"cleared,omitempty"`   // the attemptID of the run that was cleared last
+	Trimmed       int64    `json:"trimmed,omitempty"`   // the due time of the latest run that trim dropped
 	Whole         bool     `json:"whole,omitempty"`     // a first schedule need not read the records (O8)
 }
 
@@ -98,7 +99,8 @@ func (j *job) unsaved() runs.Run {
 }
 
 // trim keeps the first n runs, and the one that completed the latest work. Manual runs and backfills would
-// otherwise hide that one from a new schedule. It also keeps the unsaved one, which the next run must find.
+// otherwise hide that one from a new schedule. It also keeps the unsaved one, which the next run must find, and
+// the latest attempt unless space is short.
 func (j *job) trim(n int) {
 	if len(j.Recent) <= n {
 		return
@@ -117,10 +119,13 @@ func (j *job) trim(n int) {
 			latest, keep = at, i
 		}
 	}
-	unsaved, kept := j.unsaved(), j.Recent[:n]
+	unsaved, token, kept := j.unsaved(), j.latestToken(), j.Recent[:n]
 	for i := n; i < len(j.Recent); i++ {
-		if !latest.IsZero() && i == keep || j.Recent[i].Key == unsaved.Key {
-			kept = append(kept, j.Recent[i])
+		if r := j.Recent[i]; !latest.IsZero() && i == keep || r.Key == unsaved.Key ||
+			r.Token == token && n == runs.MaxRecent {
+			kept = append(kept, r)
+		} else {
+			j.Trimmed = max(j.Trimmed, due(r.run()).UnixMilli())
 		}
 	}
 	j.Recent = kept
@@ -279,20 +284,26 @@ func (j *job) view(lease string, now time.Time) runs.Job {
 		Lease: lease, Schedule: j.Schedule, Since: toTime(j.Since), DueAtChange: toTime(j.DueAtChange),
 		LastSuccess: toTime(j.LastSuccess), Recent: j.runs(), Now: now,
 	}
-	s := parse(j.Schedule)
-	if s == nil {
-		return v
+	if s := parse(j.Schedule); s != nil {
+		v.NextDue, v.Overdue = j.next(s, now), j.overdue(s, now)
+		// A scheduler that still has the other schedule restores it at its next time.
+		if other := parse(j.Other); other != nil && !other.LatestLate(now).After(other.Next(v.Since)) {
+			v.OtherSchedule = j.Other
+		}
+		oldest := toTime(j.Trimmed)
+		if oldest.After(now) { // the clocks were wrong
+			oldest = time.Time{}
+		}
+		v.Recent = append(v.Recent, j.missed(v.Recent, now, now, oldest, runs.MaxRecent)...)
+		slices.SortStableFunc(v.Recent, latestFirst)
 	}
-	v.NextDue, v.Overdue = j.next(s, now), j.overdue(s, now)
-	// A scheduler that still has the other schedule restores it at its next time.
-	if other := parse(j.Other); other != nil && !other.LatestLate(now).After(other.Next(v.Since)) {
-		v.OtherSchedule = j.Other
-	}
-	v.Recent = append(v.Recent, j.missed(v.Recent, now, now, time.Time{}, runs.MaxRecent)...)
-	slices.SortStableFunc(v.Recent, latestFirst)
-	v.Recent = v.Recent[:min(len(v.Recent), runs.MaxRecent)]
-	if r := j.unsaved(); r.Unsaved() && !slices.Contains(v.Recent, r) {
-		v.Recent[runs.MaxRecent-1] = r // it explains the missed times
+	// These explain the missed times, and Job.Failing needs them.
+	byTime, byToken := v.LastEnded()
+	needed, token := []string{j.unsaved().Key, byTime.Key, byToken.Key}, j.latestToken()
+	for i := len(v.Recent) - 1; i >= 0 && len(v.Recent) > runs.MaxRecent; i-- {
+		if r := v.Recent[i]; !slices.Contains(needed, r.Key) && (r.Outcome == runs.Missed || uint64(r.Token) != token) {
+			v.Recent = slices.Delete(v.Recent, i, i+1)
+		}
 	}
 	return v
 }

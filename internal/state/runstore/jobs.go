@@ -427,13 +427,15 @@ func (s *Store) checkRunning(ctx context.Context, lease string, j *job) {
 		return
 	}
 	r, err := s.reload(ctx, lease, r)
-	if j.add(ended(r)); err == nil {
-		_, _ = s.changeJob(ctx, lease, func(j *job) {
-			if j.listed() { // otherwise the job was just removed
-				j.add(ended(r))
-			}
-		})
+	if err != nil {
+		return
 	}
+	j.add(ended(r))
+	_, _ = s.changeJob(ctx, lease, func(j *job) {
+		if j.listed() { // otherwise the job was just removed
+			j.add(ended(r))
+		}
+	})
 }
 
 // addMissed adds the missed times that may belong on a page to all of a job's runs.
@@ -448,6 +450,7 @@ func (s *Store) addMissed(ctx context.Context, req runs.ListRequest, all []runs.
 		ms, _ := strconv.ParseInt(start, 10, 64)
 		before = time.UnixMilli(ms)
 	}
+	found := append(j.runs(), all...) // a run may have started since its record was read
 	// One more than the page shows that there is another, and one may be the previous page's last.
-	return append(all, j.missed(all, now, before, now.Add(-s.cfg.Retention), req.Limit+2)...), nil
+	return append(all, j.missed(found, now, before, now.Add(-s.cfg.Retention), req.Limit+2)...), nil
 }

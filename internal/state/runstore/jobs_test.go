@@ -101,6 +101,60 @@ func TestUnsavedBackfillStaysAmongTheRecentRuns(t *testing.T) {
 	}
 }
 
+func TestRecentRunsShowTheLatestAttempt(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	hour := func(n int) string {
+		return runs.ScheduledKey(f.Store.now().Truncate(time.Hour).Add(time.Duration(-n) * time.Hour))
+	}
+	want := func(when, metrics string, missed int) {
+		t.Helper()
+		got := f.summary(t)
+		if !strings.HasPrefix(got, metrics+",") || strings.Count(got, "missed") != missed ||
+			strings.Count(got, ",") > runs.MaxRecent {
+			t.Errorf("%s: got %q, want %q and %d missed times", when, got, metrics, missed)
+		}
+	}
+	f.schedule(t, "@hourly")
+	f.now = f.now.Add(20*time.Hour + 30*time.Minute)
+	for n := range runs.MaxRecent {
+		f.complete(t, hour(runs.MaxRecent-1-n))
+	}
+	f.complete(t, "manual-1")
+	if _, err := f.Clear(ctx, "job", "manual-1"); err != nil {
+		t.Fatal(err)
+	}
+	want("after a clear", "last", 0)
+
+	h := f.grant(hour(18))
+	f.Start(ctx, h, false)
+	f.now = f.now.Add(time.Minute)
+	want("during a backfill", "last running", 0)
+	f.Finish(ctx, h, 1, runs.Result{Failed: true, ExitCode: 3})
+	want("after a failed backfill", "failing last", 0)
+	f.complete(t, hour(18))
+	want("after its retry", "last", 0)
+
+	f.now = f.now.Add(time.Hour)
+	h = f.grant(hour(0))
+	f.Start(ctx, h, false)
+	f.now = f.now.Add(20 * time.Hour)
+	want("while a run hangs", "last overdue running", runs.MaxRecent-2)
+	f.Finish(ctx, h, 1, runs.Result{Failed: true, ExitCode: 3})
+	f.complete(t, hour(40))
+	want("after a failure and a backfill", "failing last overdue", runs.MaxRecent-2)
+}
+
+func TestRunThatStartsDuringAListIsNotMissed(t *testing.T) {
+	f := newFixture()
+	f.schedule(t, "@hourly")
+	due := f.now.Add(time.Hour)
+	f.now = due.Add(30 * time.Minute)
+	f.complete(t, runs.ScheduledKey(due)) // after the list has found no record
+	if got, err := f.addMissed(t.Context(), runs.ListRequest{Lease: "job", Limit: 9}, nil); err != nil || len(got) > 0 {
+		t.Errorf("got %v, %v, want no missed time", got, err)
+	}
+}
+
 func TestJobSummary(t *testing.T) {
 	f, ctx := newFixture(), t.Context()
 	midnight := f.now

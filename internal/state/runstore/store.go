@@ -331,12 +331,19 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 	return page, nil
 }
 
-// markInterrupted corrects the started runs that have lost their lease, in a list with the latest first. It reads the
-// recent ones again, because they may have ended normally since the list read them.
+// markInterrupted corrects the started runs that have lost their lease. It reads the latest ones again, because
+// they may have ended normally since the list read them.
 func (s *Store) markInterrupted(ctx context.Context, lease string, all []runs.Run) {
-	if !slices.ContainsFunc(all, func(r runs.Run) bool { return r.Outcome == runs.Started }) {
+	var started []*runs.Run
+	for i := range all {
+		if all[i].Outcome == runs.Started {
+			started = append(started, &all[i])
+		}
+	}
+	if len(started) == 0 {
 		return
 	}
+	slices.SortFunc(started, func(a, b *runs.Run) int { return cmp.Compare(b.Token, a.Token) })
 	short, cancel := context.WithTimeout(ctx, time.Second) // the records are useful without a serving node
 	defer cancel()
 	state, err := s.state(short, lease)
@@ -345,9 +352,9 @@ func (s *Store) markInterrupted(ctx context.Context, lease string, all []runs.Ru
 	}
 	ctx, cancel = context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	_ = forEach(ctx, len(all), func(ctx context.Context, i int) error {
-		r := all[i]
-		if r.Outcome != runs.Started || state.Held && state.Token == r.Token {
+	_ = forEach(ctx, len(started), func(ctx context.Context, i int) error {
+		r := *started[i]
+		if state.Held && state.Token == r.Token {
 			return nil
 		}
 		var err error
@@ -355,7 +362,7 @@ func (s *Store) markInterrupted(ctx context.Context, lease string, all []runs.Ru
 			r, err = s.reload(ctx, lease, r)
 		}
 		if err == nil {
-			all[i] = ended(r)
+			*started[i] = ended(r)
 		}
 		return nil
 	})

@@ -22,11 +22,11 @@ def has_leader(status: Json) -> bool:
 
 
 class AddressCheck:
-    """Runs until each address has responded. Threads change its fields atomically, so it needs no lock."""
+    """Repeats until each address is known to be right. Threads change its fields atomically, so it needs no lock."""
 
     def __init__(self, members: Sequence[Member], credentials: Credentials | None, timeout: float) -> None:
         self._credentials, self._timeout = credentials, min(CHECK_TIMEOUT, timeout / 4)
-        self._silent = set(members if len(members) > 1 else [])  # their cluster is not known
+        self._silent = set(members if len(members) > 1 else [])  # not known to lead to the client's cluster
         self._unchecked: set[Member] = set()  # those that acquires wait for
         self._due = 0.0
         self._error = ""
@@ -34,8 +34,8 @@ class AddressCheck:
     def run(self, served_by: Member, idle: list[Connection] | None, check: Callable[[], object]) -> None:
         """Raise if an address leads to another cluster than served_by. It may borrow a connection from idle."""
         deadline = time.monotonic() + self._timeout
-        if self._silent and not self._error and time.monotonic() >= self._due:
-            self._due, self._unchecked = time.monotonic() + RECHECK_AFTER, set(self._silent)
+        if self._silent and time.monotonic() >= self._due:
+            self._due, self._unchecked, self._error = time.monotonic() + RECHECK_AFTER, set(self._silent), ""
             in_background(functools.partial(self._start, served_by, idle), awaited=TICK)  # a credential file may hang
         while self._unchecked and not self._error and time.monotonic() < deadline:
             check()

@@ -37,7 +37,7 @@ type initOptions struct {
 	cmd        *cobra.Command
 	findMember MemberFinder
 	convert    bool
-	allow      string // a cluster's name
+	allow      []string // names of clusters
 }
 
 func newArbiterInit(findMember MemberFinder) *cobra.Command {
@@ -67,8 +67,10 @@ members, list that table as one of the stores, and pass --convert.`,
   coordd arbiter init --table coordd --region eu-central-1`,
 		Args: cobra.NoArgs,
 	}, func(ctx context.Context, stores []replicated.Replica, _ replicated.Replica, opts replicated.Options) error {
-		if o.cmd.Flags().Changed("allow-cluster") && !arbiter.ValidClusterName(o.allow) {
-			return cli.Usagef("invalid --allow-cluster %q: want 1 to 63 letters, digits, - and _", o.allow)
+		for _, name := range o.allow {
+			if !arbiter.ValidClusterName(name) {
+				return cli.Usagef("invalid --allow-cluster %q: want 1 to 63 letters, digits, - and _", name)
+			}
 		}
 		if stores[0].Plain {
 			return o.initPlain(ctx, stores[0], opts)
@@ -78,7 +80,7 @@ members, list that table as one of the stores, and pass --convert.`,
 	o.store.Kind.Options = []string{cli.DynamoDBArbiter} // as in a member's environment
 	o.store.RegisterTable(o.cmd.Flags())
 	o.cmd.Flags().BoolVar(&o.convert, "convert", false, "keep the existing cluster that one of the stores holds")
-	o.cmd.Flags().StringVar(&o.allow, "allow-cluster", "", "let a further cluster with this --arbiter-`name` start")
+	o.cmd.Flags().StringSliceVar(&o.allow, "allow-cluster", nil, "let further clusters with these `names` start")
 	return o.cmd
 }
 
@@ -103,17 +105,22 @@ func (o *initOptions) initPlain(ctx context.Context, table replicated.Replica, o
 
 // allowCluster applies --allow-cluster.
 func (o *initOptions) allowCluster(ctx context.Context, s arbiter.Store, opts replicated.Options) error {
-	if o.allow == "" {
-		return nil
-	}
 	ctx, cancel := context.WithTimeout(ctx, registerTimeout)
 	defer cancel()
-	changed, err := arbiter.AllowCluster(ctx, s, o.allow)
-	if !changed {
-		return err
+	for _, name := range o.allow {
+		if err := checkInitialized(ctx, s); errors.Is(err, arbiter.ErrNotInitialized) {
+			return cli.Usagef("cannot allow the cluster %q, because the arbiter is not initialized", name)
+		}
+		changed, err := arbiter.AllowCluster(ctx, s, name)
+		if changed {
+			fmt.Fprintf(o.cmd.ErrOrStderr(), "Members may now start the cluster %q.\n", name)
+			err = opts.Confirm(replicated.Plan{}) // it only records the change
+		}
+		if err != nil {
+			return err
+		}
 	}
-	fmt.Fprintf(o.cmd.ErrOrStderr(), "Members may now start the cluster %q.\n", o.allow)
-	return opts.Confirm(replicated.Plan{}) // it only records the change
+	return nil
 }
 
 // initSet makes stores with URLs an arbiter.

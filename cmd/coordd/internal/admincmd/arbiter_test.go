@@ -240,7 +240,7 @@ func TestOnlyAnOperatorInitializesAnExistingSet(t *testing.T) {
 	o.cmd.SetErr(io.Discard)
 	for _, want := range []error{arbiter.ErrNotInitialized, arbiter.ErrNameUnknown, nil} {
 		if o.yes = errors.Is(want, arbiter.ErrNameUnknown); want == nil {
-			o.allow = "new"
+			o.allow = []string{"other", "new"}
 		}
 		err := o.initSet(t.Context(), stores, replicated.Options{Confirm: func(replicated.Plan) error { return nil }})
 		if got := arbiter.CheckBootstrap(t.Context(), set, "new"); err != nil || !errors.Is(got, want) {

@@ -18,6 +18,7 @@ import (
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
@@ -77,12 +78,14 @@ NAME, it acts as coordd lease get.`,
 	return op.Register(cmd)
 }
 
-// describeJobs summarizes the jobs that the caller may read. It returns "" if there are none or they
-// cannot be read, because the status is useful without them.
+// describeJobs summarizes the jobs that the caller may read. It returns "" if there are none.
 func describeJobs(ctx context.Context, c *transport.Conn) string {
 	ctx, cancel := cli.WithRequestTimeout(ctx)
 	defer cancel()
-	jobs, _ := c.Runs().Jobs(ctx, "")
+	jobs, err := c.Runs().Jobs(ctx, "")
+	if err != nil && !errs.IsAny(err, leases.ErrDenied, leases.ErrInvalid) {
+		return "unknown, because the list cannot be read in time; run coordd runs list"
+	}
 	overdue, failing := 0, 0
 	for _, j := range jobs {
 		if j.Overdue {

@@ -149,7 +149,15 @@ func (f *AdminFlags) retry(
 
 // mayMix reports whether the command could act on whichever of two clusters responds first.
 func (f *AdminFlags) mayMix() bool {
-	return !f.isLocal() && len(f.addrs) > 1 && leases.ID(f.cluster).IsZero()
+	return !f.isLocal() && len(f.addrs) > 1 && f.clusterID().IsZero()
+}
+
+// clusterID returns the only cluster to call, or zero.
+func (f *AdminFlags) clusterID() leases.ID {
+	if f.isLocal() {
+		return leases.ID(f.cluster)
+	}
+	return chosenCluster(f.cluster, f.addrs)
 }
 
 // checkAddrs follows the first response. During an outage it would find nothing.
@@ -167,7 +175,7 @@ func (f *AdminFlags) checkAddrs(ctx context.Context) error {
 
 // verifyCluster gets a response from a member if its cluster matters, and checks that against --cluster-id.
 func (f *AdminFlags) verifyCluster(ctx context.Context, conn *grpc.ClientConn) error {
-	want := leases.ID(f.cluster)
+	want := f.clusterID()
 	if want.IsZero() && !f.mayMix() {
 		return nil
 	}

@@ -69,11 +69,11 @@ func (c *ClientFlags) JobEnv(cluster leases.ID) string {
 	return jobClusterVar + "=" + cluster.String() + "@" + c.Addrs.String()
 }
 
-// clusterID returns the only cluster to use, or zero.
-func (c *ClientFlags) clusterID() leases.ID {
-	id, addrs, _ := strings.Cut(os.Getenv(jobClusterVar), "@")
-	if !leases.ID(c.cluster).IsZero() || len(c.Addrs) == 1 || addrs != c.Addrs.String() {
-		return leases.ID(c.cluster)
+// chosenCluster returns the only cluster to use at addrs, or zero.
+func chosenCluster(flag IDFlag, addrs Addresses) leases.ID {
+	id, jobAddrs, _ := strings.Cut(os.Getenv(jobClusterVar), "@")
+	if !leases.ID(flag).IsZero() || len(addrs) < 2 || jobAddrs != addrs.String() {
+		return leases.ID(flag)
 	}
 	cluster, _ := leases.ParseID(id)
 	return cluster
@@ -101,7 +101,7 @@ func CheckAddrs(ctx context.Context, b leases.Backend) error {
 // CheckAddrsFirst is CheckAddrs for a command whose first call changes something. It waits for a response, because
 // the check finds nothing during an outage.
 func (c *ClientFlags) CheckAddrsFirst(ctx context.Context, conn *transport.Conn) error {
-	if len(c.Addrs) == 1 || !c.clusterID().IsZero() {
+	if len(c.Addrs) == 1 || !chosenCluster(c.cluster, c.Addrs).IsZero() {
 		return nil
 	}
 	if _, err := conn.Status(ctx, ""); err != nil {
@@ -130,7 +130,7 @@ func (c *ClientFlags) dial(cfg transport.DialConfig) (*transport.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	cfg.Addrs, cfg.Cluster, cfg.TLS, cfg.FailOnMismatch = c.Addrs, c.clusterID(), tls, true
+	cfg.Addrs, cfg.Cluster, cfg.TLS, cfg.FailOnMismatch = c.Addrs, chosenCluster(c.cluster, c.Addrs), tls, true
 	return transport.Dial(cfg)
 }
 

@@ -57,7 +57,11 @@ A date as KEY selects the scheduled times of that day, in UTC.`,
 			}
 			key := cli.OptionalArg(args[1:])
 			view, err := listRuns(cmd.Context(), &op.ClientFlags, runs.ListRequest{Lease: args[0], Key: key}, limit)
-			if _, notDate := time.Parse(time.DateOnly, key); err == nil && notDate == nil && len(view.Runs) == 0 {
+			_, notDate := time.Parse(time.DateOnly, key)
+			if isTime := notDate == nil ||
+				!runs.ScheduledTime(key).IsZero(); isTime && err == nil &&
+				len(view.Runs) == 0 {
+				// Only the whole list has the missed times.
 				view, err = listRuns(cmd.Context(), &op.ClientFlags, runs.ListRequest{Lease: args[0]}, 0)
 				view.Runs = slices.DeleteFunc(view.Runs, func(r runs.Run) bool {
 					return !strings.HasPrefix(r.Key, key)

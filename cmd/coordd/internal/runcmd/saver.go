@@ -99,11 +99,8 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 				view.Winner.Dot, s.job.dir.key, err))
 		}
 	}
-	unsaved, err := s.unsavedRun(ctx, c, saved)
-	if err != nil {
-		return err
-	}
-	if resumed, err := s.resume(ctx, unsaved, view.Winner, files); resumed || err != nil {
+	s.job.readRunsWithoutKey(ctx, c, saved)
+	if resumed, err := s.resume(ctx, view.Winner, files); resumed || err != nil {
 		return err
 	}
 	if n := len(view.Others); n > 0 {

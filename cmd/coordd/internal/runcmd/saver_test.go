@@ -155,11 +155,7 @@ func TestSaverRestore(t *testing.T) {
 			name: "down with --restore any", stored: fakeCheckpoints{down: true}, any: true, code: cli.ExitUnavailable,
 			left: "b=1", wantText: "cluster is down",
 		},
-		{
-			name: "a key may have left newer state", stored: fakeCheckpoints{runsDown: true}, code: cli.ExitUnavailable,
-			left: "b=1", wantText: "the arbiter is down",
-		},
-		{name: "no run records with --restore any", stored: fakeCheckpoints{runsDown: true}, any: true},
+		{name: "no run records", stored: fakeCheckpoints{runsDown: true}, wantText: "cannot check whether a key"},
 		{
 			name: "not a directory", stored: fakeCheckpoints{values: []checkpoints.Value{invalid}},
 			code: cli.ExitInternal, left: "b=1", wantText: "malformed",

@@ -263,6 +263,10 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.noKey, o.script = true, "grep -q first "+here+"/cursor"
 			o.start(name, "--checkpoint-dir "+elsewhere)
 			o.want(notStarted, cli.ExitStateLost)
+			o.start(name, "--checkpoint-key other --checkpoint-dir "+elsewhere)
+			o.want(completed, 0)
+			o.start(name, "--once without-a-directory")
+			o.want(completed, 0)
 			o.start(name, "--checkpoint-dir "+here)
 			o.want(completed, 0)
 			o.script = "grep -q first " + elsewhere + "/cursor"

@@ -108,34 +108,26 @@ func (s *saver) tryNewLease(ctx context.Context, c *client.Client) error {
 // isLater reports whether v was saved after a run's lease had ended.
 func isLater(v *checkpoints.Version, r runs.Run) bool { return v != nil && v.Value.Token > r.Token }
 
-// unsavedRun returns the run whose state a restore of saved must not discard, if its Unsaved method reports true.
-//
-// A run without a key may be a keyed job that was started by hand. It reads the records only now, because it needs
-// the arbiter only if its restore does. It may also be another job under the same lease, so any later success counts.
-func (s *saver) unsavedRun(ctx context.Context, c *client.Client, saved *client.Checkpoint) (runs.Run, error) {
-	j := s.job
-	switch {
-	case j.once.key != "":
-		isSaved := func(r runs.Run) bool { return !r.Unsaved() }
-		return runs.LastCompleted(slices.DeleteFunc(slices.Clone(j.recent), isSaved)), nil
-	case j.elect || !saved.Complete() || saved.WithoutArbiter():
-		return runs.Run{}, nil
+// readRunsWithoutKey is readRuns for a run without a key, which may be a keyed job that was started by hand. Such a
+// run does not depend on the records. So it reads them only once the arbiter has responded, and only warns.
+func (j *job) readRunsWithoutKey(ctx context.Context, c *client.Client, saved *client.Checkpoint) {
+	if j.once.key != "" || j.elect || !saved.Complete() || saved.WithoutArbiter() {
+		return
 	}
-	ctx, cancel := cli.WithFlagTimeout(ctx, j.dir.wait, "--restore-wait")
+	ctx, cancel := cli.WithTimeout(ctx, cli.AnyReadTimeout)
 	defer cancel()
-	recent, err := c.RecentRuns(ctx, j.name, runs.ManualPrefix)                 // any key will do
-	if errors.Is(err, leases.ErrInvalid) || j.dir.restore.Value == restoreAny { // the cluster may have no arbiter
-		err = nil
+	var err error
+	j.recent, err = c.RecentRuns(ctx, j.name, runs.ManualPrefix) // any key will do
+	if err != nil && !errors.Is(err, leases.ErrInvalid) {        // the cluster may have no arbiter
+		j.warnf("run %s: cannot check whether a key has left newer state: %s", j.name, cli.OneLine(err))
 	}
-	return runs.LastCompleted(recent), err
 }
 
-// resume saves the directory in place of restoring it, if run left newer state than the checkpoint's winner, whose
+// resume saves the directory in place of restoring it, if it has newer state than the checkpoint's winner, whose
 // content is files. It reports whether it did. If that state cannot be had, it fails unless --restore any is set.
-func (s *saver) resume(
-	ctx context.Context, run runs.Run, winner *checkpoints.Version, files savedir.Files,
-) (resumed bool, _ error) {
+func (s *saver) resume(ctx context.Context, winner *checkpoints.Version, files savedir.Files) (resumed bool, _ error) {
 	j := s.job
+	run := runs.LastCompleted(slices.DeleteFunc(slices.Clone(j.recent), func(r runs.Run) bool { return !r.Unsaved() }))
 	if !run.Unsaved() || isLater(winner, run) {
 		return false, nil
 	}
@@ -147,7 +139,7 @@ func (s *saver) resume(
 	case here && checkpoint != string(j.dir.key):
 		return false, errs.Errorf(checkpoints.ErrStateLost,
 			"it has the unsaved state of checkpoint %q; first run the job here with that --checkpoint-key", checkpoint)
-	case !here && winner == nil && j.dir.key != dirKey: // each run may have a checkpoint of its own
+	case !here && j.mayBeUnrelated(run, winner):
 		return false, nil
 	case !here:
 		return false, s.refuseOlderState(errUnsavedElsewhere, fmt.Sprintf("%v, but its final state is not saved", run),
@@ -157,6 +149,15 @@ func (s *saver) resume(
 			fmt.Sprintf("the unsaved state of key %q has lost %s", run.Key, lost), "put it back")
 	}
 	return s.saveStateOf(ctx, run)
+}
+
+// mayBeUnrelated reports whether an unsaved run probably used another checkpoint. Its record does not say. Each key may
+// have a checkpoint of its own, and so may a job without keys that shares the lease.
+func (j *job) mayBeUnrelated(unsaved runs.Run, winner *checkpoints.Version) bool {
+	if j.once.key == "" {
+		return j.dir.key != dirKey || runs.LastCompleted(j.recent).Token > unsaved.Token
+	}
+	return j.dir.key != dirKey && winner == nil
 }
 
 // saveStateOf saves the directory, which has the final state of an earlier run. Its results are those of resume.

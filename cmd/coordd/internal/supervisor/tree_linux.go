@@ -37,7 +37,8 @@ func becomeSubreaper() error {
 	if err := unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0); err != nil {
 		return fmt.Errorf("become a child subreaper (needs Linux 3.4): %w", err)
 	}
-	if _, err := orphanList(); err != nil {
+	_, _ = orphanList() // it fails if /proc belongs to an outer PID namespace
+	if _, err := os.ReadFile("/proc/thread-self/children"); err != nil {
 		return fmt.Errorf("find child processes (needs /proc and CONFIG_PROC_CHILDREN): %w", err)
 	}
 	return nil

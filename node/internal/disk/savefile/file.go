@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/state/checkpointsync"
 	"github.com/coordd/coordd/internal/state/topicsync"
 	"github.com/coordd/coordd/node/internal/disk/boltfile"
@@ -18,7 +19,7 @@ import (
 )
 
 // Name is the file's name in the data directory.
-const Name = "checkpoints.db"
+const Name = identity.CheckpointsFile
 
 // ErrVersion means that a newer release wrote the file.
 var ErrVersion = errors.New("checkpoint file is from a newer release")
