@@ -171,7 +171,7 @@ func (r *initRecord) checkBootstrap(s Store, cluster string) error {
 		return refusal(errSetEmptied)
 	case len(known) > 0 && cluster != "" && isPermanent(cluster) && !slices.Contains(known, cluster):
 		return refusal(
-			errs.Errorf(ErrNameUnknown, "the arbiter has no cluster %q, but has %q; correct --arbiter-name, "+
+			errs.Errorf(ErrNameUnknown, "the arbiter allows no cluster %q, only %q; correct --arbiter-name, "+
 				"or run coordd arbiter init --allow-cluster %[1]s to start another cluster", cluster, slices.Compact(known)),
 		)
 	}

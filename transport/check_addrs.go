@@ -20,6 +20,8 @@ const (
 	checkAddrsTimeout = time.Second
 	// The delay before an address is asked again doubles between these limits.
 	minRecheckDelay, maxRecheckDelay = 30 * time.Second, 16 * time.Minute
+	// forgetClusterAfter outlasts an election or a restart of the other cluster.
+	forgetClusterAfter = 5 * time.Minute
 )
 
 // addrCheck is the state of CheckAddrs.
@@ -74,14 +76,21 @@ func (c *Conn) CheckAddrs(ctx context.Context) error {
 // runAddrCheck returns once it knows that all addresses lead to one cluster, or c is closed.
 func (c *Conn) runAddrCheck() {
 	ids, asked := make([]string, len(c.cfg.Addrs)), sync.OnceFunc(func() { close(c.addrCheck.done) })
+	var mixedAt time.Time // when two clusters last responded
 	for delay := minRecheckDelay; ; delay = min(2*delay, maxRecheckDelay) {
 		err := c.compareClusters(ids)
-		c.addrCheck.err.Store(&err)
-		if asked(); err != nil { // a client that runs for months must notice when the other cluster is gone
-			clear(ids)
-			delay = minRecheckDelay
-		} else if !slices.Contains(ids, "") {
+		known := err == nil && !slices.Contains(ids, "")
+		if err != nil {
+			clear(ids) // a client that runs for months must notice when the other cluster is gone
+			mixedAt = time.Now()
+		}
+		if err != nil || known || time.Since(mixedAt) > forgetClusterAfter {
+			c.addrCheck.err.Store(&err)
+		}
+		if asked(); known {
 			return
+		} else if !mixedAt.IsZero() {
+			delay = minRecheckDelay
 		}
 		select {
 		case <-time.After(delay + rand.N(delay)):

@@ -158,7 +158,11 @@ func TestCheckAddrsAsksASilentAddressAgain(t *testing.T) {
 			t.Errorf("got %v, want two clusters", err)
 		}
 		f.Partition([]string{"client"}, []string{"lost1"})
-		time.Sleep(65 * time.Second)
+		time.Sleep(3 * time.Minute)
+		if err := c.CheckAddrs(t.Context()); err == nil {
+			t.Error("a short outage of the other cluster ended the error")
+		}
+		time.Sleep(4 * time.Minute)
 		if err := c.CheckAddrs(t.Context()); err != nil {
 			t.Errorf("after the other cluster is gone: %v", err)
 		}

@@ -88,10 +88,20 @@ func DescribeOffset(ahead time.Duration) string {
 
 // Failing reports whether the latest attempt that has ended failed or was interrupted, or the latest success left its
 // state unsaved. A backfill that succeeds does not hide the failure of a later scheduled time.
-func (j Job) Failing() bool {
+func (j Job) Failing() bool { return j.Failure().Attempt > 0 }
+
+// Failure returns the run that makes j failing, or a zero Run.
+func (j Job) Failure() Run {
 	byTime, byToken := j.LastEnded()
-	failed := func(r Run) bool { return r.Outcome != "" && r.Outcome != Completed }
-	return failed(byToken) || failed(byTime) && !ScheduledTime(byTime.Key).IsZero() || LastCompleted(j.Recent).Unsaved()
+	switch last := LastCompleted(j.Recent); {
+	case byToken.Attempt > 0 && byToken.Outcome != Completed:
+		return byToken
+	case byTime.Attempt > 0 && byTime.Outcome != Completed && j.Schedule != "":
+		return byTime
+	case last.Unsaved():
+		return last
+	}
+	return Run{}
 }
 
 // LastCompleted returns the completed run with the highest token, or a zero Run.
@@ -104,14 +114,17 @@ func LastCompleted(all []Run) (last Run) {
 	return last
 }
 
-// LastEnded returns the latest runs with an attempt that has ended: the first in Recent, and the one with the highest
-// token. They differ after a backfill. Both are zero if there is none.
+// LastEnded returns the latest runs with an attempt that has ended: the first in Recent that is completed or
+// scheduled, and the one with the highest token. They differ after a backfill. Each is zero if there is none.
 func (j Job) LastEnded() (byTime, byToken Run) {
 	for _, r := range slices.Backward(j.Recent) {
 		if r.Outcome == Missed || r.Outcome == Started && r.Attempt <= 1 {
 			continue
 		}
-		if byTime = r; r.Token >= byToken.Token {
+		if r.Outcome == Completed || !ScheduledTime(r.Key).IsZero() {
+			byTime = r
+		}
+		if r.Token >= byToken.Token {
 			byToken = r
 		}
 	}

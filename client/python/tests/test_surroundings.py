@@ -362,8 +362,11 @@ def test_asks_a_silent_address_again(cluster: Cluster, name: str, monkeypatch: p
             pass  # it serves
         with pytest.raises(coordd.Error, match="two clusters"), client.lease(name):
             pass
+    with pytest.raises(coordd.Error, match="two clusters"), client.lease(name):
+        pass  # it may only be restarting
+    client._transport._address_check._error_ends = 0
     with client.lease(name):
-        pass  # the other cluster is gone
+        pass
 
 
 def test_stays_with_one_cluster(cluster: Cluster, proxy: Proxy, name: str, monkeypatch: pytest.MonkeyPatch) -> None:

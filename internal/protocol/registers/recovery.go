@@ -123,7 +123,9 @@ func (r *Recovery) Apply(ctx context.Context) error {
 	if err := r.replace(ctx, authority.RootKey(r.Name), w.Data); err != nil {
 		return err
 	}
-	return arbiter.MarkUsed(ctx, r.Store, r.Name) // or a member with a mistyped name could start the first cluster
+	// This keeps a member with a mistyped name from starting the first cluster. An error must not cause another recovery.
+	_ = arbiter.MarkUsed(ctx, r.Store, r.Name)
+	return nil
 }
 
 // replace writes a register with a version above all earlier ones, so that no delayed write matches.

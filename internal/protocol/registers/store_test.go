@@ -45,7 +45,13 @@ func recoverAll(t *testing.T, s arbiter.Store) error {
 	if _, err := r.Plan(t.Context(), time.Time{}); err != nil {
 		return err
 	}
-	return r.Apply(t.Context())
+	if err := r.Apply(t.Context()); err != nil {
+		return err
+	}
+	if names, err := arbiter.Clusters(t.Context(), s); err != nil || len(names) != 1 {
+		t.Errorf("got the names %q, %v, want the recovered cluster's", names, err)
+	}
+	return nil
 }
 
 func want(t *testing.T, got, want error) {

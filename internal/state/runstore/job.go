@@ -119,10 +119,10 @@ func (j *job) trim(n int) {
 			latest, keep = at, i
 		}
 	}
-	unsaved, token, kept := j.unsaved(), j.latestToken(), j.Recent[:n]
+	unsaved, attempt, kept := j.unsaved(), j.latestAttempt(), j.Recent[:n]
 	for i := n; i < len(j.Recent); i++ {
 		if r := j.Recent[i]; !latest.IsZero() && i == keep || r.Key == unsaved.Key ||
-			r.Token == token && n == runs.MaxRecent {
+			r.Key == attempt.Key && n == runs.MaxRecent {
 			kept = append(kept, r)
 		} else {
 			j.Trimmed = max(j.Trimmed, due(r.run()).UnixMilli())
@@ -131,12 +131,17 @@ func (j *job) trim(n int) {
 	j.Recent = kept
 }
 
-func (j *job) latestToken() (token uint64) {
+// latestAttempt returns the run that started last, or a zero one. A holder may run several keys under one token.
+func (j *job) latestAttempt() (last record) {
 	for _, r := range j.Recent {
-		token = max(token, r.Token)
+		if cmp.Or(cmp.Compare(r.Token, last.Token), cmp.Compare(r.Started, last.Started)) > 0 {
+			last = r
+		}
 	}
-	return token
+	return last
 }
+
+func (j *job) latestToken() uint64 { return j.latestAttempt().Token }
 
 // attemptID identifies an attempt under any key; see doneBeforeSchedule.
 func attemptID(r runs.Run) string { return fmt.Sprint(uint64(r.Token), "/", r.StartedAt.UnixMilli()) }
@@ -299,9 +304,9 @@ func (j *job) view(lease string, now time.Time) runs.Job {
 	}
 	// These explain the missed times, and Job.Failing needs them.
 	byTime, byToken := v.LastEnded()
-	needed, token := []string{j.unsaved().Key, byTime.Key, byToken.Key}, j.latestToken()
-	for i := len(v.Recent) - 1; i >= 0 && len(v.Recent) > runs.MaxRecent; i-- {
-		if r := v.Recent[i]; !slices.Contains(needed, r.Key) && (r.Outcome == runs.Missed || uint64(r.Token) != token) {
+	needed := []string{j.unsaved().Key, j.latestAttempt().Key, byTime.Key, byToken.Key}
+	for i := len(v.Recent) - 1; len(v.Recent) > runs.MaxRecent; i-- {
+		if !slices.Contains(needed, v.Recent[i].Key) {
 			v.Recent = slices.Delete(v.Recent, i, i+1)
 		}
 	}

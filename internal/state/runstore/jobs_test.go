@@ -140,8 +140,25 @@ func TestRecentRunsShowTheLatestAttempt(t *testing.T) {
 	f.now = f.now.Add(20 * time.Hour)
 	want("while a run hangs", "last overdue running", runs.MaxRecent-2)
 	f.Finish(ctx, h, 1, runs.Result{Failed: true, ExitCode: 3})
+	h = f.grant("manual-2")
+	f.Start(ctx, h, false)
+	f.Finish(ctx, h, 1, runs.Result{Failed: true, ExitCode: 3})
 	f.complete(t, hour(40))
-	want("after a failure and a backfill", "failing last overdue", runs.MaxRecent-2)
+	want("after two failures and a backfill", "failing last overdue", runs.MaxRecent-3)
+}
+
+func TestKeysUnderOneTokenAreTrimmed(t *testing.T) {
+	f := newFixture()
+	h := f.grant("")
+	for i := range 3 * runs.MaxRecent {
+		h.Key, f.now = fmt.Sprint("item-", i), f.now.Add(time.Second)
+		if _, _, err := f.Start(t.Context(), h, false); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if j, _, err := f.loadJob(t.Context(), h.Name); err != nil || len(j.Recent) != runs.MaxRecent {
+		t.Errorf("got %d runs, %v, want %d", len(j.Recent), err, runs.MaxRecent)
+	}
 }
 
 func TestRunThatStartsDuringAListIsNotMissed(t *testing.T) {

@@ -13,6 +13,7 @@ from ._tls import Credentials
 
 CHECK_TIMEOUT = 1.0  # short, because a job waits for it while a site is silent
 RECHECK_AFTER = 60.0  # the least time before a silent address is asked again
+FORGET_AFTER = 300.0  # outlasts an election or a restart of the other cluster
 STATUS_TIMEOUT = 3.0  # a timeout closes the borrowed connection
 
 
@@ -28,14 +29,16 @@ class AddressCheck:
         self._credentials, self._timeout = credentials, min(CHECK_TIMEOUT, timeout / 4)
         self._silent = set(members if len(members) > 1 else [])  # not known to lead to the client's cluster
         self._unchecked: set[Member] = set()  # those that acquires wait for
-        self._due = 0.0
+        self._due = self._error_ends = 0.0
         self._error = ""
 
     def run(self, served_by: Member, idle: list[Connection] | None, check: Callable[[], object]) -> None:
         """Raise if an address leads to another cluster than served_by. It may borrow a connection from idle."""
         deadline = time.monotonic() + self._timeout
-        if self._silent and time.monotonic() >= self._due:
-            self._due, self._unchecked, self._error = time.monotonic() + RECHECK_AFTER, set(self._silent), ""
+        if (self._silent or self._error) and time.monotonic() >= self._due:
+            self._due, self._unchecked = time.monotonic() + RECHECK_AFTER, set(self._silent)
+            if time.monotonic() >= self._error_ends:
+                self._error = ""
             in_background(functools.partial(self._start, served_by, idle), awaited=TICK)  # a credential file may hang
         while self._unchecked and not self._error and time.monotonic() < deadline:
             check()
@@ -68,6 +71,7 @@ class AddressCheck:
         if other == cluster:
             self._silent.discard(member)
         elif other:
+            self._error_ends = time.monotonic() + FORGET_AFTER
             self._error = (
                 f"the addresses lead to two clusters ({cluster} at {served_by.describe()} and {other} at "
                 f"{member.describe()}), so a job could run in each; list only one, or choose one with cluster_id"

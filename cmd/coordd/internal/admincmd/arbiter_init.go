@@ -55,8 +55,8 @@ on this machine has used the stores, it refuses without --yes.
 With --table, it allows members with --arbiter dynamodb to start a cluster in a
 table that coordd arbiter create-table did not create.
 
-The first cluster in an arbiter may have any name. Each further one needs
---allow-cluster, so that a mistyped --arbiter-name cannot start a second cluster.
+Once an arbiter has or allows a cluster, any other name needs --allow-cluster. A
+mistyped --arbiter-name therefore cannot start a second cluster.
 
 To keep the tokens and run records of a cluster that uses one table, stop its
 members, list that table as one of the stores, and pass --convert.`,

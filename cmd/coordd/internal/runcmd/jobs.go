@@ -55,7 +55,9 @@ func jobRow(j jobView) []string {
 	if j.Overdue {
 		state = "OVERDUE"
 	} else if j.Failing() {
-		state = "FAILING"
+		if state = "FAILING"; last.Outcome != runs.Started {
+			last = j.Failure()
+		}
 	}
 	return []string{
 		j.Lease, state, cmp.Or(j.Schedule, "-"), last.Key, describeOutcome(last), cmp.Or(last.Owner.Site, "-"),

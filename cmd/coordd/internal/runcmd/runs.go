@@ -57,11 +57,7 @@ A date as KEY selects the scheduled times of that day, in UTC.`,
 			}
 			key := cli.OptionalArg(args[1:])
 			view, err := listRuns(cmd.Context(), &op.ClientFlags, runs.ListRequest{Lease: args[0], Key: key}, limit)
-			_, notDate := time.Parse(time.DateOnly, key)
-			if isTime := notDate == nil ||
-				!runs.ScheduledTime(key).IsZero(); isTime && err == nil &&
-				len(view.Runs) == 0 {
-				// Only the whole list has the missed times.
+			if _, notDate := time.Parse(time.DateOnly, key); err == nil && notDate == nil && len(view.Runs) == 0 {
 				view, err = listRuns(cmd.Context(), &op.ClientFlags, runs.ListRequest{Lease: args[0]}, 0)
 				view.Runs = slices.DeleteFunc(view.Runs, func(r runs.Run) bool {
 					return !strings.HasPrefix(r.Key, key)
@@ -118,7 +114,7 @@ func (v runsView) WriteText(w io.Writer) {
 			"a recovery may have lost records, so no key starts; see coordd arbiter accept-lost-runs --help")
 	}
 	if len(v.Runs) == 0 {
-		fmt.Fprintln(w, "no runs are recorded; coordd runs list shows the jobs")
+		fmt.Fprintln(w, "no runs are recorded; coordd runs list shows the jobs, and with only a NAME the missed times")
 		return
 	}
 	cli.WriteTable(w, "KEY\tOUTCOME\tATTEMPT\tSTARTED\tTOOK\tTOKEN\tHOLDER", v.Runs, func(r runs.Run) []string {

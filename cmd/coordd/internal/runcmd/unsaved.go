@@ -139,7 +139,7 @@ func (s *saver) resume(ctx context.Context, winner *checkpoints.Version, files s
 	case here && checkpoint != string(j.dir.key):
 		return false, errs.Errorf(checkpoints.ErrStateLost,
 			"it has the unsaved state of checkpoint %q; first run the job here with that --checkpoint-key", checkpoint)
-	case !here && j.mayBeUnrelated(run, winner):
+	case !here && winner == nil && j.dir.key != dirKey: // each run may have a checkpoint of its own
 		return false, nil
 	case !here:
 		return false, s.refuseOlderState(errUnsavedElsewhere, fmt.Sprintf("%v, but its final state is not saved", run),
@@ -149,15 +149,6 @@ func (s *saver) resume(ctx context.Context, winner *checkpoints.Version, files s
 			fmt.Sprintf("the unsaved state of key %q has lost %s", run.Key, lost), "put it back")
 	}
 	return s.saveStateOf(ctx, run)
-}
-
-// mayBeUnrelated reports whether an unsaved run probably used another checkpoint. Its record does not say. Each key may
-// have a checkpoint of its own, and so may a job without keys that shares the lease.
-func (j *job) mayBeUnrelated(unsaved runs.Run, winner *checkpoints.Version) bool {
-	if j.once.key == "" {
-		return j.dir.key != dirKey || runs.LastCompleted(j.recent).Token > unsaved.Token
-	}
-	return j.dir.key != dirKey && winner == nil
 }
 
 // saveStateOf saves the directory, which has the final state of an earlier run. Its results are those of resume.
