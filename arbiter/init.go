@@ -31,7 +31,7 @@ var (
 	ErrNameUsed = errs.Errorf(nil, "the registers of the cluster with this name were deleted; run coordd arbiter "+
 		"recover, or start a new cluster with another --arbiter-name")
 
-	// ErrNameUnknown means that a store holds another cluster, and AllowCluster has not been called for this name.
+	// ErrNameUnknown means that a store holds or allows other clusters, but not one with this name. See AllowCluster.
 	ErrNameUnknown = errors.New("unknown cluster name")
 )
 
@@ -46,8 +46,8 @@ var clusterName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}$`)
 // ValidClusterName reports whether name has 1 to 63 letters, digits, - and _.
 func ValidClusterName(name string) bool { return clusterName.MatchString(name) }
 
-func isPermanent(cluster string) bool {
-	return !strings.HasPrefix(cluster, DevPrefix) && !strings.HasPrefix(cluster, DrillPrefix)
+func isTemporary(cluster string) bool {
+	return strings.HasPrefix(cluster, DevPrefix) || strings.HasPrefix(cluster, DrillPrefix)
 }
 
 // initRecord is the content of the register InitKey.
@@ -150,17 +150,14 @@ func ClaimBootstrap(ctx context.Context, s Store, cluster string) error {
 	var refused error
 	_, err := updateInit(ctx, s, func(r *initRecord) bool {
 		refused = r.checkBootstrap(s, cluster)
-		return refused == nil && isPermanent(cluster) && r.allow(cluster)
+		return refused == nil && !isTemporary(cluster) && r.allow(cluster)
 	})
 	return cmp.Or(err, refused)
 }
 
 func (r *initRecord) checkBootstrap(s Store, cluster string) error {
 	_, isExternal := s.(external)
-	known := slices.DeleteFunc(
-		slices.Concat(r.Clusters, r.Allowed),
-		func(name string) bool { return !isPermanent(name) },
-	)
+	known := slices.DeleteFunc(slices.Concat(r.Clusters, r.Allowed), isTemporary)
 	slices.Sort(known)
 	switch {
 	case slices.Contains(r.Clusters, cluster):
@@ -169,11 +166,10 @@ func (r *initRecord) checkBootstrap(s Store, cluster string) error {
 		return refusal(ErrNotInitialized)
 	case r.Uninitialized && isExternal:
 		return refusal(errSetEmptied)
-	case len(known) > 0 && cluster != "" && isPermanent(cluster) && !slices.Contains(known, cluster):
-		return refusal(
-			errs.Errorf(ErrNameUnknown, "the arbiter allows no cluster %q, only %q; correct --arbiter-name, "+
-				"or run coordd arbiter init --allow-cluster %[1]s to start another cluster", cluster, slices.Compact(known)),
-		)
+	case len(known) > 0 && cluster != "" && !isTemporary(cluster) && !slices.Contains(known, cluster):
+		const format = "the arbiter allows no cluster %q, only %q; correct --arbiter-name, " +
+			"or run coordd arbiter init --allow-cluster %[1]s to start another cluster"
+		return refusal(errs.Errorf(ErrNameUnknown, format, cluster, slices.Compact(known)))
 	}
 	return nil
 }

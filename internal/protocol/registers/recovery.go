@@ -123,7 +123,7 @@ func (r *Recovery) Apply(ctx context.Context) error {
 	if err := r.replace(ctx, authority.RootKey(r.Name), w.Data); err != nil {
 		return err
 	}
-	// This keeps a member with a mistyped name from starting the first cluster. An error must not cause another recovery.
+	// This keeps a member with a mistyped name from starting the first cluster. An error must not repeat the recovery.
 	_ = arbiter.MarkUsed(ctx, r.Store, r.Name)
 	return nil
 }

@@ -55,7 +55,8 @@ func jobRow(j jobView) []string {
 	if j.Overdue {
 		state = "OVERDUE"
 	} else if j.Failing() {
-		if state = "FAILING"; last.Outcome != runs.Started {
+		state = "FAILING"
+		if last.Outcome != runs.Started {
 			last = j.Failure()
 		}
 	}
