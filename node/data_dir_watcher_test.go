@@ -54,11 +54,8 @@ func TestMembersReportADeletedLog(t *testing.T) {
 	for _, n := range p.nodes {
 		p.await("only n3 is reported", func() bool {
 			s := n.Status()
-			return (s.DataDirError != "") == (s.Node == "n3") &&
-				!slices.ContainsFunc(
-					s.Members,
-					func(m Member) bool { return (m.DataDirError != "") != (m.Name == "n3") },
-				)
+			isWrong := func(m Member) bool { return (m.DataDirError != "") != (m.Name == "n3") }
+			return (s.DataDirError != "") == (s.Node == "n3") && !slices.ContainsFunc(s.Members, isWrong)
 		})
 	}
 }

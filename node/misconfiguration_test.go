@@ -229,10 +229,8 @@ func TestMistypedArbiterNameStartsNoSecondCluster(t *testing.T) {
 	t.Parallel()
 	table := arbiter.NewMemory()
 	named := func(name string) *node.Node {
-		return start(
-			t,
-			node.Config{Name: "n1", Listen: "127.0.0.1:0", InMemory: true, Arbiter: table, ArbiterName: name},
-		)
+		cfg := node.Config{Name: "n1", Listen: "127.0.0.1:0", InMemory: true, Arbiter: table, ArbiterName: name}
+		return start(t, cfg)
 	}
 	for _, name := range []string{"dev-1", "billing", "drill-1"} {
 		stop(t, serving(t, []*node.Node{named(name)}))
