@@ -386,7 +386,9 @@ func TestClusterNamesOutlastChangesOfInitializedTables(t *testing.T) {
 			l.must(l.remove(a, b))
 			l.must(l.add(c, b))
 			l.must(l.remove(b, c))
-			l.must(arbiter.CheckBootstrap(l.Context(), l.client(c), ""))
+			_, err := arbiter.AllowCluster(l.Context(), l.client(c), "new")
+			l.must(err)
+			l.must(arbiter.CheckBootstrap(l.Context(), l.client(c), "new"))
 			if err := arbiter.CheckBootstrap(l.Context(), l.client(c), "old"); !errors.Is(err, arbiter.ErrNameUsed) {
 				t.Errorf("convert %v: got %v, want %v", convert, err, arbiter.ErrNameUsed)
 			}

@@ -385,6 +385,7 @@ func TestNameIsRecordedAgainAfterARecovery(t *testing.T) {
 		_, err := r.Plan(c.t.Context(), time.Now())
 		c.expect("plan", err, nil)
 		c.expect("recover", r.Apply(c.t.Context()), nil)
+		c.arbiter.Delete(arbiter.InitKey) // as if the recovery had failed to record the name
 		c.waitNameUsed()
 	}}.verify(t, 1)
 }

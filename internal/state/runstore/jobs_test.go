@@ -81,15 +81,17 @@ func TestUnsavedStateShowsUntilItIsSaved(t *testing.T) {
 	}
 }
 
+// hoursAgo returns the key of the full hour n hours before the current one.
+func (f *fixture) hoursAgo(n int) string {
+	return runs.ScheduledKey(f.Store.now().Truncate(time.Hour).Add(time.Duration(-n) * time.Hour))
+}
+
 func TestUnsavedBackfillStaysAmongTheRecentRuns(t *testing.T) {
 	f, ctx := newFixture(), t.Context()
-	hour := func(n int) string {
-		return runs.ScheduledKey(f.Store.now().Truncate(time.Hour).Add(time.Duration(-n) * time.Hour))
-	}
 	for n := range runs.MaxRecent {
-		f.complete(t, hour(n))
+		f.complete(t, f.hoursAgo(n))
 	}
-	h := f.grant(hour(runs.MaxRecent))
+	h := f.grant(f.hoursAgo(runs.MaxRecent))
 	f.Start(ctx, h, false)
 	f.Finish(ctx, h, 1, runs.Result{ExitCode: runs.ExitUnsaved})
 	page, err := f.List(ctx, runs.ListRequest{Lease: h.Name, Key: "next", Limit: runs.MaxPage, Recent: true})
@@ -103,9 +105,6 @@ func TestUnsavedBackfillStaysAmongTheRecentRuns(t *testing.T) {
 
 func TestRecentRunsShowTheLatestAttempt(t *testing.T) {
 	f, ctx := newFixture(), t.Context()
-	hour := func(n int) string {
-		return runs.ScheduledKey(f.Store.now().Truncate(time.Hour).Add(time.Duration(-n) * time.Hour))
-	}
 	want := func(when, metrics string, missed int) {
 		t.Helper()
 		got := f.summary(t)
@@ -117,7 +116,7 @@ func TestRecentRunsShowTheLatestAttempt(t *testing.T) {
 	f.schedule(t, "@hourly")
 	f.now = f.now.Add(20*time.Hour + 30*time.Minute)
 	for n := range runs.MaxRecent {
-		f.complete(t, hour(runs.MaxRecent-1-n))
+		f.complete(t, f.hoursAgo(runs.MaxRecent-1-n))
 	}
 	f.complete(t, "manual-1")
 	if _, err := f.Clear(ctx, "job", "manual-1"); err != nil {
@@ -125,17 +124,17 @@ func TestRecentRunsShowTheLatestAttempt(t *testing.T) {
 	}
 	want("after a clear", "last", 0)
 
-	h := f.grant(hour(18))
+	h := f.grant(f.hoursAgo(18))
 	f.Start(ctx, h, false)
 	f.now = f.now.Add(time.Minute)
 	want("during a backfill", "last running", 0)
 	f.Finish(ctx, h, 1, runs.Result{Failed: true, ExitCode: 3})
 	want("after a failed backfill", "failing last", 0)
-	f.complete(t, hour(18))
+	f.complete(t, f.hoursAgo(18))
 	want("after its retry", "last", 0)
 
 	f.now = f.now.Add(time.Hour)
-	h = f.grant(hour(0))
+	h = f.grant(f.hoursAgo(0))
 	f.Start(ctx, h, false)
 	f.now = f.now.Add(20 * time.Hour)
 	want("while a run hangs", "last overdue running", runs.MaxRecent-2)
@@ -143,7 +142,7 @@ func TestRecentRunsShowTheLatestAttempt(t *testing.T) {
 	h = f.grant("manual-2")
 	f.Start(ctx, h, false)
 	f.Finish(ctx, h, 1, runs.Result{Failed: true, ExitCode: 3})
-	f.complete(t, hour(40))
+	f.complete(t, f.hoursAgo(40))
 	want("after two failures and a backfill", "failing last overdue", runs.MaxRecent-3)
 }
 

@@ -107,10 +107,10 @@ func (o *initOptions) initPlain(ctx context.Context, table replicated.Replica, o
 func (o *initOptions) allowCluster(ctx context.Context, s arbiter.Store, opts replicated.Options) error {
 	ctx, cancel := context.WithTimeout(ctx, registerTimeout)
 	defer cancel()
+	if len(o.allow) > 0 && errors.Is(checkInitialized(ctx, s), arbiter.ErrNotInitialized) {
+		return cli.Usagef("cannot allow the cluster %q, because the arbiter is not initialized", o.allow[0])
+	}
 	for _, name := range o.allow {
-		if err := checkInitialized(ctx, s); errors.Is(err, arbiter.ErrNotInitialized) {
-			return cli.Usagef("cannot allow the cluster %q, because the arbiter is not initialized", name)
-		}
 		changed, err := arbiter.AllowCluster(ctx, s, name)
 		if changed {
 			fmt.Fprintf(o.cmd.ErrOrStderr(), "Members may now start the cluster %q.\n", name)

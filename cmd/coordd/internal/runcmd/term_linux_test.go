@@ -156,6 +156,19 @@ func (o *outageJob) want(outcome outcome, code int) {
 	}
 }
 
+// leaveUnsaved completes a key while saves fail. It returns the directory, whose file cursor has the word first.
+func (o *outageJob) leaveUnsaved(name string) (dir string) {
+	o.t.Helper()
+	dir = o.t.TempDir()
+	o.savesDown.Store(true)
+	defer o.savesDown.Store(false)
+	o.script = "echo first >" + dir + "/cursor"
+	o.start(name, "--checkpoint-dir "+dir)
+	o.want(completed, cli.ExitUnsaved)
+	o.wantRecord(true)
+	return dir
+}
+
 // startNode starts a cluster of one member with an arbiter.
 func startNode(t *testing.T) *node.Node {
 	t.Helper()
@@ -232,13 +245,7 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.wantRecord(false)
 		},
 		"final-save-fails": func(o *outageJob, name string) {
-			here, elsewhere := o.t.TempDir(), o.t.TempDir()
-			o.savesDown.Store(true)
-			o.script = "echo first >" + here + "/cursor"
-			o.start(name, "--checkpoint-dir "+here)
-			o.want(completed, cli.ExitUnsaved)
-			o.wantRecord(true)
-			o.savesDown.Store(false)
+			here, elsewhere := o.leaveUnsaved(name), o.t.TempDir()
 			o.start(name, "--once next --checkpoint-dir "+elsewhere)
 			o.want(notStarted, cli.ExitStateLost)
 			o.start(name, "--once next --checkpoint-key other --checkpoint-dir "+here)
@@ -254,12 +261,7 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			standby.want(completed, 0)
 		},
 		"final-save-fails-before-a-run-without-a-key": func(o *outageJob, name string) {
-			here, elsewhere := o.t.TempDir(), o.t.TempDir()
-			o.savesDown.Store(true)
-			o.script = "echo first >" + here + "/cursor"
-			o.start(name, "--checkpoint-dir "+here)
-			o.want(completed, cli.ExitUnsaved)
-			o.savesDown.Store(false)
+			here, elsewhere := o.leaveUnsaved(name), o.t.TempDir()
 			o.noKey, o.script = true, "grep -q first "+here+"/cursor"
 			o.start(name, "--checkpoint-dir "+elsewhere)
 			o.want(notStarted, cli.ExitStateLost)
