@@ -7,7 +7,6 @@ import (
 	"errors"
 	"regexp"
 	"slices"
-	"strings"
 
 	"github.com/coordd/coordd/internal/errs"
 )
@@ -35,20 +34,10 @@ var (
 	ErrNameUnknown = errors.New("unknown cluster name")
 )
 
-// Prefixes of the names of temporary clusters, which neither need AllowCluster nor make others need it.
-const (
-	DevPrefix   = "dev-"
-	DrillPrefix = "drill-"
-)
-
 var clusterName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}$`)
 
 // ValidClusterName reports whether name has 1 to 63 letters, digits, - and _.
 func ValidClusterName(name string) bool { return clusterName.MatchString(name) }
-
-func isTemporary(cluster string) bool {
-	return strings.HasPrefix(cluster, DevPrefix) || strings.HasPrefix(cluster, DrillPrefix)
-}
 
 // initRecord is the content of the register InitKey.
 type initRecord struct {
@@ -150,14 +139,14 @@ func ClaimBootstrap(ctx context.Context, s Store, cluster string) error {
 	var refused error
 	_, err := updateInit(ctx, s, func(r *initRecord) bool {
 		refused = r.checkBootstrap(s, cluster)
-		return refused == nil && !isTemporary(cluster) && r.allow(cluster)
+		return refused == nil && r.allow(cluster)
 	})
 	return cmp.Or(err, refused)
 }
 
 func (r *initRecord) checkBootstrap(s Store, cluster string) error {
 	_, isExternal := s.(external)
-	known := slices.DeleteFunc(slices.Concat(r.Clusters, r.Allowed), isTemporary)
+	known := slices.Concat(r.Clusters, r.Allowed)
 	slices.Sort(known)
 	switch {
 	case slices.Contains(r.Clusters, cluster):
@@ -166,7 +155,7 @@ func (r *initRecord) checkBootstrap(s Store, cluster string) error {
 		return refusal(ErrNotInitialized)
 	case r.Uninitialized && isExternal:
 		return refusal(errSetEmptied)
-	case len(known) > 0 && cluster != "" && !isTemporary(cluster) && !slices.Contains(known, cluster):
+	case len(known) > 0 && cluster != "" && !slices.Contains(known, cluster):
 		const format = "the arbiter allows no cluster %q, only %q; correct --arbiter-name, " +
 			"or run coordd arbiter init --allow-cluster %[1]s to start another cluster"
 		return refusal(errs.Errorf(ErrNameUnknown, format, cluster, slices.Compact(known)))

@@ -12,7 +12,7 @@ func TestOnlyOneNameClaimsTheFirstBootstrap(t *testing.T) {
 	for _, step := range []struct {
 		name string
 		want error
-	}{{"dev-1", nil}, {"prod", nil}, {"prdo", arbiter.ErrNameUnknown}, {"prod", nil}, {"drill-1", nil}} {
+	}{{"prod", nil}, {"prdo", arbiter.ErrNameUnknown}, {"prod", nil}} {
 		if err := arbiter.ClaimBootstrap(t.Context(), s, step.name); !errors.Is(err, step.want) {
 			t.Errorf("%s: got %v, want %v", step.name, err, step.want)
 		}

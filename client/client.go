@@ -95,7 +95,8 @@ type Client struct {
 func Dial(addrs []string, opts ...Option) (*Client, error) {
 	o := newOptions(append([]Option{WithLogger(slog.New(warnings{slog.Default().Handler()}))}, opts...))
 	conn, err := transport.Dial(transport.DialConfig{
-		Addrs: addrs, Cluster: o.cluster, TLS: o.tls, Network: o.network, Log: o.logger, NewClient: true,
+		Addrs: addrs, Cluster: cmp.Or(o.cluster, transport.JobCluster(addrs)),
+		TLS: o.tls, Network: o.network, Log: o.logger, NewClient: true,
 	})
 	if err != nil {
 		return nil, err

@@ -36,7 +36,8 @@ type options struct {
 func WithTLS(t *transport.TLS) Option { return func(o *options) { o.tls = t } }
 
 // WithClusterID makes Dial use only the cluster with this ID, which coordd status --verbose shows. By default,
-// a client uses the first cluster that responds. New ignores it.
+// a client uses the first cluster that responds, or that of an enclosing coordd run with the same addresses. New
+// ignores it.
 func WithClusterID(id leases.ID) Option { return func(o *options) { o.cluster = id } }
 
 // WithNetwork makes Dial connect through n instead of TCP. New ignores it.

@@ -363,7 +363,7 @@ func (a *authorityDriver) unreachableError() error {
 // markUsed precedes the first use of a root register, so that its deletion cannot look like a new cluster.
 // A node that has used the register before does not wait for it, because the arbiter may reject writes.
 func (a *authorityDriver) markUsed() error {
-	if a.marked.Load() {
+	if a.marked.Load() || a.cfg.Temporary {
 		return nil
 	}
 	ctx, cancel := a.callContext()

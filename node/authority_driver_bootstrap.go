@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"errors"
 	"slices"
 
@@ -17,7 +18,7 @@ func (a *authorityDriver) checkBootstrap() (root arbiter.Register, _ error) {
 	}
 	ctx, cancel := a.callContext()
 	defer cancel()
-	refused := arbiter.ClaimBootstrap(ctx, a.cfg.Arbiter, a.cfg.ArbiterName)
+	refused := a.claimName(ctx)
 	if errors.Is(refused, arbiter.ErrNameUsed) {
 		if root, err := a.store.Load(ctx, a.key); err != nil || root.Version > 0 {
 			return root, err
@@ -26,6 +27,17 @@ func (a *authorityDriver) checkBootstrap() (root arbiter.Register, _ error) {
 		refused = a.checkOtherClusters()
 	}
 	return root, refused
+}
+
+// claimName fails unless this node may create a cluster with its arbiter name.
+func (a *authorityDriver) claimName(ctx context.Context) error {
+	if !a.cfg.Temporary {
+		return arbiter.ClaimBootstrap(ctx, a.cfg.Arbiter, a.cfg.ArbiterName)
+	}
+	if err := arbiter.CheckBootstrap(ctx, a.cfg.Arbiter, a.cfg.ArbiterName); !errors.Is(err, arbiter.ErrNameUnknown) {
+		return err
+	}
+	return nil
 }
 
 // checkJoin is checkOtherClusters for a node without data that has found a cluster which does not list it.

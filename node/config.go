@@ -147,6 +147,9 @@ type Config struct {
 	// ArbiterName distinguishes clusters that share an arbiter: 1 to 63 letters, digits, - and _
 	// (default "coordd").
 	ArbiterName string
+	// Temporary keeps the name of a cluster for a test or drill out of the arbiter's list. It then neither needs
+	// arbiter.AllowCluster nor makes others need it. Nothing protects it from a mistyped name or a deleted register.
+	Temporary bool
 	// Authority applies when this node bootstraps a cluster. An existing cluster keeps its
 	// settings.
 	Authority AuthorityConfig

@@ -230,12 +230,13 @@ func TestMistypedArbiterNameStartsNoSecondCluster(t *testing.T) {
 	table := arbiter.NewMemory()
 	named := func(name string) *node.Node {
 		cfg := node.Config{Name: "n1", Listen: "127.0.0.1:0", InMemory: true, Arbiter: table, ArbiterName: name}
+		cfg.Temporary = strings.HasPrefix(name, "test")
 		return start(t, cfg)
 	}
-	for _, name := range []string{"dev-1", "billing", "drill-1"} {
+	for _, name := range []string{"test1", "dev-billing", "test2"} {
 		stop(t, serving(t, []*node.Node{named(name)}))
 	}
-	stray := named("biling")
+	stray := named("dev-biling")
 	eventually(t, "the member refuses the name", func() bool {
 		status := stray.Status()
 		if !status.Cluster.IsZero() {
@@ -243,7 +244,7 @@ func TestMistypedArbiterNameStartsNoSecondCluster(t *testing.T) {
 		}
 		return errors.Is(status.Authority.Err, arbiter.ErrNameUnknown)
 	})
-	must(arbiter.AllowCluster(t.Context(), table, "biling"))
+	must(arbiter.AllowCluster(t.Context(), table, "dev-biling"))
 	serving(t, []*node.Node{stray})
 }
 
@@ -286,4 +287,24 @@ func TestMemberWithDataAndAnotherClustersNameReportsNoArbiter(t *testing.T) {
 			return m.Name == cfg.Name && m.Reachable && m.NoArbiter
 		})
 	})
+}
+
+func TestGoClientStaysInTheClusterOfItsJob(t *testing.T) {
+	n := start(t, node.Config{Name: "n1", Listen: "127.0.0.1:0", InMemory: true, Bootstrap: true})
+	addr := serving(t, []*node.Node{n}).Address()
+	t.Setenv("COORDD_JOB_CLUSTER", leases.NewID().String()+"@127.0.0.1:1,"+addr)
+	connect := func(timeout time.Duration, addrs ...string) error {
+		c := must(client.Dial(addrs, client.WithLogger(nil)))
+		defer c.Close(t.Context())
+		ctx, cancel := context.WithTimeout(t.Context(), timeout)
+		defer cancel()
+		_, err := c.Info(ctx)
+		return err
+	}
+	if err := connect(time.Minute, addr, "127.0.0.1:2"); err != nil {
+		t.Errorf("with other addresses: %v", err)
+	}
+	if connect(time.Second, addr, "127.0.0.1:1") == nil {
+		t.Error("with the job's addresses, the client uses another cluster")
+	}
 }

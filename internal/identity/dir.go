@@ -108,7 +108,7 @@ func Open(dir, name string) (*Dir, error) {
 }
 
 // Touch checks that the directory can still be opened and changed, and so can the files that self refers to. It
-// sets the times of the lock file, so it blocks while the file system is frozen.
+// sets the times of the lock file, so it blocks while the file system is frozen. It also fails if that is nearly full.
 func (f *Dir) Touch(self Identity) error {
 	dir, err := os.Open(f.dir)
 	if err != nil {
@@ -130,6 +130,19 @@ func (f *Dir) Touch(self Identity) error {
 	lock := filepath.Join(f.dir, lockFile)
 	if err := unix.Utimes(lock, nil); err != nil {
 		return &fs.PathError{Op: "touch", Path: lock, Err: err}
+	}
+	var disk unix.Statfs_t
+	if unix.Statfs(f.dir, &disk) != nil { // not every file system supports it
+		return nil
+	}
+	return checkSpace(disk.Blocks*uint64(disk.Bsize), disk.Bavail*uint64(disk.Bsize))
+}
+
+// checkSpace fails if a file system has no room for a database file to grow, which it does by up to 16 MiB. Some
+// network file systems report a size of 0.
+func checkSpace(size, free uint64) error {
+	if free < min(16<<20, size/10) {
+		return fmt.Errorf("the file system is full, with %d KiB free", free>>10)
 	}
 	return nil
 }

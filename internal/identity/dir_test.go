@@ -331,3 +331,14 @@ func TestTouchNeedsNoIdentityBeforeTheNodeJoins(t *testing.T) {
 		t.Errorf("in an emptied directory: got %v, want a missing file", err)
 	}
 }
+
+func TestOnlyANearlyFullDiskIsReported(t *testing.T) {
+	for _, c := range []struct {
+		size, free uint64
+		full       bool
+	}{{1 << 30, 15 << 20, true}, {1 << 30, 17 << 20, false}, {16 << 20, 0, true}, {16 << 20, 8 << 20, false}, {}} {
+		if err := checkSpace(c.size, c.free); (err != nil) != c.full {
+			t.Errorf("%+v: got %v", c, err)
+		}
+	}
+}

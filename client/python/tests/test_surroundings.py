@@ -388,7 +388,14 @@ def test_stays_with_one_cluster(cluster: Cluster, proxy: Proxy, name: str, monke
         with client.lease(name), pytest.raises(coordd.Held):  # a queued acquire is sent to the next address too
             coordd.Client(f"{cluster.url},{other}").run(name, ran.append, key="key", wait=3)
 
-        monkeypatch.setenv("COORDD_CLUSTER_ID", cluster.get("/v1/status")["cluster"]["cluster"])
+        own = cluster.get("/v1/status")["cluster"]["cluster"]
+        monkeypatch.setenv("COORDD_JOB_CLUSTER", f"{own}@{cluster.addr},{other}")
+        assert coordd.Client(f"{other},{cluster.addr}").run(name, ran.append, key="key").skipped
+        with coordd.Client(other).lease(name):
+            pass  # it does not apply to other addresses
+
+        monkeypatch.delenv("COORDD_JOB_CLUSTER")
+        monkeypatch.setenv("COORDD_CLUSTER_ID", own)
         assert coordd.Client(f"{other},{cluster.addr}").run(name, ran.append, key="key").skipped
         with pytest.raises(coordd.Unavailable, match="wrong cluster"):
             coordd.Client(other, timeout=0.5).run(name, ran.append, key="key")

@@ -395,6 +395,36 @@ func TestUnlistedResultOfADateKeyCountsForTheSchedule(t *testing.T) {
 	}
 }
 
+// The holder dies between the record and the summary.
+func TestUnlistedResultIsNeverOverlooked(t *testing.T) {
+	recent := runs.ListRequest{Lease: "job", Key: "next", Limit: runs.MaxPage, Recent: true}
+	for name, next := range map[string]func(*fixture, runs.Holder) error{
+		"list":  func(f *fixture, _ runs.Holder) error { _, err := f.List(t.Context(), recent); return err },
+		"start": func(f *fixture, h runs.Holder) error { _, _, err := f.Start(t.Context(), h, false); return err },
+	} {
+		f, ctx := newFixture(), t.Context()
+		h := f.grant("first")
+		f.Start(ctx, h, false)
+		f.failList(true)
+		f.Finish(ctx, h, 1, runs.Result{ExitCode: runs.ExitUnsaved})
+		f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
+			fails := c.Key == f.bucketKey("job", bucketOf("first"))
+			return faulty.Fault{Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[fails]}
+		})
+		h = f.grant("next")
+		if err := next(f, h); !errors.Is(err, leases.ErrUnavailable) {
+			t.Errorf("%s without the record: got %v, want %v", name, err, leases.ErrUnavailable)
+		}
+		f.arbiter.SetPlan(nil)
+		if err := next(f, h); err != nil {
+			t.Fatal(err)
+		}
+		if page, err := f.List(ctx, recent); err != nil || !runs.LastCompleted(page.Runs).Unsaved() {
+			t.Errorf("after a %s: got %v, %v, want the unsaved run", name, page.Runs, err)
+		}
+	}
+}
+
 func TestResultIsRetriedUntilItIsListed(t *testing.T) {
 	f, ctx := newFixture(), t.Context()
 	h := f.grant("k")

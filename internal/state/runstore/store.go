@@ -172,6 +172,9 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		if err := s.checkLostTime(ctx, h, old, mark.jobMark, recovered); err != nil {
 			return old, err
 		}
+		if err := s.listEarlierResult(ctx, h, &j); err != nil {
+			return old, err
+		}
 		started, marked = true, mark.exists()
 		return runs.Run{
 			Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(lease.Owner), Attempt: old.Attempt + 1,
@@ -402,7 +405,9 @@ func (s *Store) loadKey(ctx context.Context, req runs.ListRequest) (found []runs
 		return found, err
 	}
 	j, _, err := s.loadJob(ctx, req.Lease)
-	s.checkRunning(ctx, req.Lease, &j)
+	if err == nil { // a caller that missed a result would restore the state from before it
+		err = s.checkRunning(ctx, req.Lease, &j)
+	}
 	return append(found, slices.DeleteFunc(j.runs(), func(r runs.Run) bool { return r.Key == req.Key })...), err
 }
 

@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import functools
+import os
 import time
 from collections.abc import Callable, Sequence
 
@@ -20,6 +21,12 @@ STATUS_TIMEOUT = 3.0  # a timeout closes the borrowed connection
 def has_leader(status: Json) -> bool:
     """Report whether a status shows a working cluster. A member that is left from a replaced one has a status too."""
     return any(status.get("cluster", {}).get(field) for field in ("leader", "serving"))
+
+
+def job_cluster(addresses: Sequence[str]) -> str:
+    """Return the cluster of an enclosing coordd run with the same addresses, as in transport/job_cluster.go."""
+    cluster, _, own = os.environ.get("COORDD_JOB_CLUSTER", "").partition("@")
+    return cluster if len(addresses) > 1 and sorted(a.strip() for a in addresses) == sorted(own.split(",")) else ""
 
 
 class AddressCheck:

@@ -6,6 +6,7 @@ import sys
 import urllib.parse
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
+from ._addresses import job_cluster
 from ._holder import Holder
 from ._run import ActiveRun, Run, decode_run
 from ._threads import refuse_eventlet
@@ -69,7 +70,7 @@ class Client:
         if (cluster or cluster_id is not None) and not re.fullmatch("[0-9a-f]{32}", cluster):
             raise ValueError(f"invalid cluster_id {cluster[:40]!r}: want 32 hexadecimal digits")
         addresses = addr.split(",") if isinstance(addr, str) else addr
-        self._transport = Transport(addresses, credentials, timeout, cluster)
+        self._transport = Transport(addresses, credentials, timeout, cluster or job_cluster(addresses))
         self._owner = {"site": setting(site, "SITE"), "label": label or program()}
 
     def lease(self, name: str, *, ttl: float | None = None, wait: float | None = None) -> Holder:

@@ -138,6 +138,8 @@ func (v *ReportView) addRegisters(ctx context.Context, set *replicated.Store, cl
 	}
 	if errors.Is(checkInitialized(ctx, set), arbiter.ErrNotInitialized) {
 		v.add(store, check.Warn("initialized", "no; a new cluster needs %s", initCommand))
+	} else if err := arbiter.CheckBootstrap(ctx, set, cluster); errors.Is(err, arbiter.ErrNameUnknown) {
+		v.add(store, check.Warn("name", "%v", err))
 	}
 	others, _ := arbiter.Clusters(ctx, set) // Verify reads them too, and reports the error
 	others = slices.DeleteFunc(others, func(c string) bool { return c == cluster })

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -216,10 +217,38 @@ func (o *initOptions) initialize(
 	} else if err := opts.Confirm(replicated.Plan{}); err != nil {
 		return err
 	}
+	names, err := listClusters(ctx, stores)
+	if err != nil && !stores[0].Plain {
+		return err
+	} else if err != nil { // a single table needs no permission to list
+		fmt.Fprintf(o.cmd.ErrOrStderr(), "If the table already has a cluster, name it with --allow-cluster: %v\n", err)
+	}
 	ctx, cancel := context.WithTimeout(ctx, registerTimeout)
 	defer cancel()
-	_, err := arbiter.Initialize(ctx, s)
+	for _, name := range names { // first, or any name could start the store's first cluster
+		if err := arbiter.MarkUsed(ctx, s, name); err != nil {
+			return err
+		}
+	}
+	_, err = arbiter.Initialize(ctx, s)
 	return err
+}
+
+// listClusters returns the names that have a root register in any of the stores.
+func listClusters(ctx context.Context, stores []replicated.Replica) (names []string, _ error) {
+	for _, r := range stores {
+		keys, err := r.Store.Keys(ctx)
+		if err != nil {
+			return nil, fmt.Errorf("cannot list the keys of %s: %w", r.Name, arbiter.Cause(err))
+		}
+		for _, key := range keys {
+			name, _, _ := strings.Cut(key, "/")
+			if key == authority.RootKey(name) && !slices.Contains(names, name) {
+				names = append(names, name)
+			}
+		}
+	}
+	return names, nil
 }
 
 // interactive reports whether an operator can see a prompt and respond to it.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -232,7 +233,8 @@ func TestOnlyAnOperatorInitializesAnExistingSet(t *testing.T) {
 	}
 	set := replicated.New(stores, nil)
 	defer set.Close()
-	if err := arbiter.MarkUsed(t.Context(), set, "old"); err != nil {
+	root := arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("{}")}
+	if err := set.CompareAndSwap(t.Context(), authority.RootKey("old"), 0, root); err != nil {
 		t.Fatal(err)
 	}
 	set.Wait()
@@ -260,6 +262,21 @@ func TestMemberWithItsRootHasLostNothing(t *testing.T) {
 		m := LocalMember{Cluster: id, ArbiterName: "billing"}
 		if got := m.lostCluster(t.Context(), stores); got != want {
 			t.Errorf("cluster %v: got %v, want %v", id, got, want)
+		}
+	}
+}
+
+func TestArbiterCheckWarnsOfANameThatCannotStart(t *testing.T) {
+	s := arbiter.NewMemory()
+	_, err := arbiter.Initialize(t.Context(), s)
+	if err := errors.Join(err, arbiter.ClaimBootstrap(t.Context(), s, "billing")); err != nil {
+		t.Fatal(err)
+	}
+	stores := []replicated.Replica{{Store: checkedMemory{s}, Name: "table", Plain: true}}
+	for cluster, want := range map[string]bool{"billing": false, "biling": true} {
+		checks := checkStores(t.Context(), stores, check.Limits{}, cluster).Checks
+		if got := slices.ContainsFunc(checks, func(f findingView) bool { return f.Name == "name" }); got != want {
+			t.Errorf("%s: got %+v, want a warning: %v", cluster, checks, want)
 		}
 	}
 }

@@ -1,13 +1,13 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
 	"log/slog"
 	"os"
 	"path/filepath"
-	"strings"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -60,23 +60,9 @@ func (c *ClientFlags) Env() []string {
 	return env
 }
 
-// jobClusterVar names the cluster that holds a job's lease, and the addresses at which the job found it.
-const jobClusterVar = "COORDD_JOB_CLUSTER"
-
-// JobEnv returns the variable that keeps nested commands in the given cluster, even if an address that was silent
-// leads to another. Unlike --cluster-id, it does not apply to a command that is given other addresses.
-func (c *ClientFlags) JobEnv(cluster leases.ID) string {
-	return jobClusterVar + "=" + cluster.String() + "@" + c.Addrs.String()
-}
-
 // chosenCluster returns the only cluster to use at addrs, or zero.
 func chosenCluster(flag IDFlag, addrs Addresses) leases.ID {
-	id, jobAddrs, _ := strings.Cut(os.Getenv(jobClusterVar), "@")
-	if !leases.ID(flag).IsZero() || len(addrs) < 2 || jobAddrs != addrs.String() {
-		return leases.ID(flag)
-	}
-	cluster, _ := leases.ParseID(id)
-	return cluster
+	return cmp.Or(leases.ID(flag), transport.JobCluster(addrs))
 }
 
 // Dial returns a connection to the cluster. It connects on first use.

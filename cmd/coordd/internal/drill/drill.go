@@ -52,7 +52,7 @@ func (c *Config) setDefaults() {
 	}
 	c.Clock = cmp.Or(c.Clock, clock.System())
 	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
-	c.Cluster = arbiter.DrillPrefix + strings.TrimPrefix(c.Cluster+"-", "-") + strings.ToLower(crand.Text()[:8])
+	c.Cluster = "drill-" + strings.TrimPrefix(c.Cluster+"-", "-") + strings.ToLower(crand.Text()[:8])
 }
 
 // Run runs the named drill. If progress is not nil, Run calls it for each event, in order. It must

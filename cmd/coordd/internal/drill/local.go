@@ -37,7 +37,7 @@ func (r *runner) localMembers() (all []*member) {
 		config := node.Config{
 			Name: name, Site: site, InMemory: true, Listen: "127.0.0.1:0",
 			ElectionTimeout: r.times.election, RebootstrapAfter: r.times.rebootstrap,
-			Arbiter: r.cfg.Store, ArbiterName: r.cfg.Cluster,
+			Arbiter: r.cfg.Store, ArbiterName: r.cfg.Cluster, Temporary: true,
 			Authority: node.AuthorityConfig{Lease: r.times.lease, MinGracePeriod: r.times.ceiling},
 			Clock:     clock, Log: r.cfg.Log, MaxDelegatedTTL: r.times.ttl,
 		}

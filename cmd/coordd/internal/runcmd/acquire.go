@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/transport"
 )
 
 // acquire acquires the lease while it handles signals. It can return both a lease and an error, in
@@ -133,7 +134,7 @@ func (j *job) checkCluster(ctx context.Context, info leases.Info) error {
 	if err := cli.CheckAddrs(ctx, j.backend); err != nil {
 		return err
 	}
-	j.connected, j.connEnv = true, append(j.connEnv, j.conn.JobEnv(info.Cluster))
+	j.connected, j.connEnv = true, append(j.connEnv, transport.JobClusterEnv(info.Cluster, j.conn.Addrs))
 	if leases.DomainOf(j.name) != "" { // its delegate renews it during takeovers and elections
 		return nil
 	}

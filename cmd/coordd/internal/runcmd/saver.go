@@ -99,7 +99,9 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 				view.Winner.Dot, s.job.dir.key, err))
 		}
 	}
-	s.job.readRunsWithoutKey(ctx, c, saved)
+	if err := s.job.readRunsWithoutKey(ctx, c, saved); err != nil {
+		return err
+	}
 	if resumed, err := s.resume(ctx, view.Winner, files); resumed || err != nil {
 		return err
 	}

@@ -155,7 +155,14 @@ func TestSaverRestore(t *testing.T) {
 			name: "down with --restore any", stored: fakeCheckpoints{down: true}, any: true, code: cli.ExitUnavailable,
 			left: "b=1", wantText: "cluster is down",
 		},
-		{name: "no run records", stored: fakeCheckpoints{runsDown: true}, wantText: "cannot check whether a key"},
+		{
+			name: "no run records", stored: fakeCheckpoints{runsDown: true}, code: cli.ExitUnavailable, left: "b=1",
+			wantText: "cannot check whether a key",
+		},
+		{
+			name: "no run records with --restore any", stored: fakeCheckpoints{runsDown: true}, any: true,
+			wantText: "cannot check whether a key",
+		},
 		{
 			name: "not a directory", stored: fakeCheckpoints{values: []checkpoints.Value{invalid}},
 			code: cli.ExitInternal, left: "b=1", wantText: "malformed",

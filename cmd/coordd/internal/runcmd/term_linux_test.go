@@ -265,6 +265,8 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.noKey, o.script = true, "grep -q first "+here+"/cursor"
 			o.start(name, "--checkpoint-dir "+elsewhere)
 			o.want(notStarted, cli.ExitStateLost)
+			o.start(name, "--elect --checkpoint-dir "+elsewhere)
+			o.want(notStarted, cli.ExitStateLost)
 			o.start(name, "--checkpoint-key other --checkpoint-dir "+elsewhere)
 			o.want(completed, 0)
 			o.start(name, "--once without-a-directory")

@@ -108,19 +108,27 @@ func (s *saver) tryNewLease(ctx context.Context, c *client.Client) error {
 // isLater reports whether v was saved after a run's lease had ended.
 func isLater(v *checkpoints.Version, r runs.Run) bool { return v != nil && v.Value.Token > r.Token }
 
-// readRunsWithoutKey is readRuns for a run without a key, which may be a keyed job that was started by hand. Such a
-// run does not depend on the records. So it reads them only once the arbiter has responded, and only warns.
-func (j *job) readRunsWithoutKey(ctx context.Context, c *client.Client, saved *client.Checkpoint) {
-	if j.once.key != "" || j.elect || !saved.Complete() || saved.WithoutArbiter() {
-		return
+// readRunsWithoutKey is readRuns for a run without a key, which may be a keyed job that was started by hand. It follows
+// the read of the checkpoint, which needs the arbiter too unless --restore any is set.
+func (j *job) readRunsWithoutKey(ctx context.Context, c *client.Client, saved *client.Checkpoint) (err error) {
+	if j.once.key != "" {
+		return nil
 	}
-	ctx, cancel := cli.WithTimeout(ctx, cli.AnyReadTimeout)
+	if j.recent = nil; !saved.Complete() || saved.WithoutArbiter() {
+		return nil
+	}
+	ctx, cancel := cli.WithFlagTimeout(ctx, j.dir.wait, "--restore-wait")
 	defer cancel()
-	var err error
 	j.recent, err = c.RecentRuns(ctx, j.name, runs.ManualPrefix) // any key will do
-	if err != nil && !errors.Is(err, leases.ErrInvalid) {        // the cluster may have no arbiter
-		j.warnf("run %s: cannot check whether a key has left newer state: %s", j.name, cli.OneLine(err))
+	if err == nil || errors.Is(err, leases.ErrInvalid) {         // the cluster may have no arbiter
+		return nil
 	}
+	err = fmt.Errorf("cannot check whether a key has left newer state: %w", err)
+	if j.dir.restore.Value != restoreAny {
+		return errs.Advise(err, "use --restore any to accept possibly older state")
+	}
+	j.warnf("run %s: %s", j.name, cli.OneLine(err))
+	return nil
 }
 
 // resume saves the directory in place of restoring it, if it has newer state than the checkpoint's winner, whose

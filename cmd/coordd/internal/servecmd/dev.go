@@ -32,6 +32,7 @@ import (
 // Settings of the development cluster. The timeouts are short, so that failovers are quick to
 // watch. The two ports after each node's own are for HTTP and gossip.
 const (
+	devPrefix           = "dev-" // of its arbiter name
 	devNodes            = 3
 	devPortStep         = 10
 	devElectionTimeout  = 300 * time.Millisecond
@@ -67,11 +68,11 @@ func NewDev() *cobra.Command {
 			if err := rejectZeros(cmd.Flags()); err != nil {
 				return err
 			}
-			store.Name = cmp.Or(store.Name, arbiter.DevPrefix+strings.ToLower(rand.Text()[:8]))
-			if !strings.HasPrefix(store.Name, arbiter.DevPrefix) {
+			store.Name = cmp.Or(store.Name, devPrefix+strings.ToLower(rand.Text()[:8]))
+			if !strings.HasPrefix(store.Name, devPrefix) {
 				return cli.Usagef(
 					"invalid --arbiter-name %q: it must start with %s to avoid joining a production cluster",
-					store.Name, arbiter.DevPrefix,
+					store.Name, devPrefix,
 				)
 			}
 			level := new(slog.LevelVar) // defaults to Info
@@ -202,6 +203,7 @@ func devMembers(
 			ElectionTimeout:  devElectionTimeout,
 			Arbiter:          store,
 			ArbiterName:      cluster,
+			Temporary:        true,
 			Authority:        node.AuthorityConfig{Lease: devAuthorityLease, MinGracePeriod: devMinGracePeriod},
 			RebootstrapAfter: devRebootstrapAfter,
 			AdminSocket:      filepath.Join(sockets, name+".sock"),
