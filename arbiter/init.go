@@ -156,8 +156,8 @@ func (r *initRecord) checkBootstrap(s Store, cluster string) error {
 	case r.Uninitialized && isExternal:
 		return refusal(errSetEmptied)
 	case len(known) > 0 && cluster != "" && !slices.Contains(known, cluster):
-		const format = "the arbiter allows no cluster %q, only %q; correct --arbiter-name, " +
-			"or run coordd arbiter init --allow-cluster %[1]s to start another cluster"
+		const format = "the arbiter allows no cluster %q, only %q; correct --arbiter-name, run coordd arbiter " +
+			"recover if it has lost that cluster, or coordd arbiter init --allow-cluster %[1]s to start a new one"
 		return refusal(errs.Errorf(ErrNameUnknown, format, cluster, slices.Compact(known)))
 	}
 	return nil

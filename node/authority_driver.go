@@ -331,6 +331,7 @@ func (a *authorityDriver) load() (fresh bool) {
 	}
 	if errors.Is(err, arbiter.ErrDamaged) {
 		a.marked.Store(false) // the mark may be lost too
+		err = a.explainLostRoot(err)
 	} else if err == nil && reg.Version > 0 && !a.local.identity().HasArbiter {
 		err = a.markUsed()
 	}
@@ -363,12 +364,16 @@ func (a *authorityDriver) unreachableError() error {
 // markUsed precedes the first use of a root register, so that its deletion cannot look like a new cluster.
 // A node that has used the register before does not wait for it, because the arbiter may reject writes.
 func (a *authorityDriver) markUsed() error {
-	if a.marked.Load() || a.cfg.Temporary {
+	if a.marked.Load() {
 		return nil
 	}
 	ctx, cancel := a.callContext()
 	defer cancel()
-	err := arbiter.MarkUsed(ctx, a.cfg.Arbiter, a.cfg.ArbiterName)
+	mark := arbiter.MarkUsed
+	if a.cfg.Temporary {
+		mark = registers.MarkTemporary
+	}
+	err := mark(ctx, a.cfg.Arbiter, a.cfg.ArbiterName)
 	a.marked.Store(err == nil)
 	return err
 }

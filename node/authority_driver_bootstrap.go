@@ -8,6 +8,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/registers"
 )
 
 // checkBootstrap follows a read that found no root register. It fails if a node without data would create a
@@ -38,6 +39,21 @@ func (a *authorityDriver) claimName(ctx context.Context) error {
 		return err
 	}
 	return nil
+}
+
+// explainLostRoot replaces the text of err if the root register only seems lost because of a wrong arbiter name.
+// The advice to recover it would split the cluster.
+func (a *authorityDriver) explainLostRoot(err error) error {
+	if _, known := a.root(); known {
+		return err
+	}
+	ctx, cancel := a.callContext()
+	defer cancel()
+	if name := registers.OtherName(ctx, a.cfg.Arbiter, a.local.identity().Cluster, a.cfg.ArbiterName); name != "" {
+		return errs.Errorf(err, "%s belongs to the cluster %q, not to %q; correct --arbiter-name",
+			a.cfg.Name, name, a.cfg.ArbiterName)
+	}
+	return err
 }
 
 // checkJoin is checkOtherClusters for a node without data that has found a cluster which does not list it.

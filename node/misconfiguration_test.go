@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/pki"
+	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -236,6 +237,9 @@ func TestMistypedArbiterNameStartsNoSecondCluster(t *testing.T) {
 	for _, name := range []string{"test1", "dev-billing", "test2"} {
 		stop(t, serving(t, []*node.Node{named(name)}))
 	}
+	if got := registers.Names(must(table.Keys(t.Context()))); !slices.Equal(got, []string{"dev-billing"}) {
+		t.Errorf("got %q, want no temporary cluster", got)
+	}
 	stray := named("dev-biling")
 	eventually(t, "the member refuses the name", func() bool {
 		status := stray.Status()
@@ -246,6 +250,19 @@ func TestMistypedArbiterNameStartsNoSecondCluster(t *testing.T) {
 	})
 	must(arbiter.AllowCluster(t.Context(), table, "dev-biling"))
 	serving(t, []*node.Node{stray})
+}
+
+func TestMemberWithDataReportsAMistypedArbiterName(t *testing.T) {
+	t.Parallel()
+	cfg := node.Config{
+		Name: "n1", Listen: "127.0.0.1:0", DataDir: t.TempDir(), Arbiter: arbiter.NewMemory(), ArbiterName: "billing",
+	}
+	stop(t, serving(t, []*node.Node{start(t, cfg)}))
+	cfg.ArbiterName = "biling"
+	n := start(t, cfg)
+	eventually(t, "the member names its cluster", func() bool {
+		return strings.Contains(fmt.Sprint(n.Status().Authority.Err), `belongs to the cluster "billing"`)
+	})
 }
 
 func TestStatusWarnsOfDifferentFlagsAndARefusedCertificate(t *testing.T) {

@@ -142,7 +142,8 @@ func TestTerraformTableServesAClusterWithWebIdentity(t *testing.T) {
 			"--http", "off", "--data-dir", filepath.Join(dir, name),
 			"--arbiter", "dynamodb", "--arbiter-table", table, "--arbiter-region", region)...)
 	}
-	run(t, nil, inPod("eks", "arbiter", "init", "--table", table, "--region", region)...)
+	run(t, nil, inPod("eks", "arbiter", "init", "--table", table, "--region", region,
+		"--allow-cluster", "coordd")...)
 	addr := "--addr=" + strings.Join(members, ",")
 	eventually(t, func() error {
 		resp, err := readStatus(t, coordd, "status", addr, "-o", "json")

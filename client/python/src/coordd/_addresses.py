@@ -4,6 +4,7 @@ import contextlib
 import copy
 import functools
 import os
+import re
 import time
 from collections.abc import Callable, Sequence
 
@@ -26,7 +27,8 @@ def has_leader(status: Json) -> bool:
 def job_cluster(addresses: Sequence[str]) -> str:
     """Return the cluster of an enclosing coordd run with the same addresses, as in transport/job_cluster.go."""
     cluster, _, own = os.environ.get("COORDD_JOB_CLUSTER", "").partition("@")
-    return cluster if len(addresses) > 1 and sorted(a.strip() for a in addresses) == sorted(own.split(",")) else ""
+    is_same = len(addresses) > 1 and sorted(a.strip() for a in addresses) == sorted(own.split(","))
+    return cluster if is_same and re.fullmatch("[0-9a-f]{32}", cluster) else ""
 
 
 class AddressCheck:

@@ -18,6 +18,7 @@ import (
 	"github.com/coordd/coordd/arbiter/dynamodb"
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
 )
@@ -139,7 +140,8 @@ func (v *ReportView) addRegisters(ctx context.Context, set *replicated.Store, cl
 	if errors.Is(checkInitialized(ctx, set), arbiter.ErrNotInitialized) {
 		v.add(store, check.Warn("initialized", "no; a new cluster needs %s", initCommand))
 	} else if err := arbiter.CheckBootstrap(ctx, set, cluster); errors.Is(err, arbiter.ErrNameUnknown) {
-		v.add(store, check.Warn("name", "%v", err))
+		cause, _ := errs.Split(err)
+		v.add(store, check.Warn("name", "%s; pass the members' --arbiter-name as --name", cause))
 	}
 	others, _ := arbiter.Clusters(ctx, set) // Verify reads them too, and reports the error
 	others = slices.DeleteFunc(others, func(c string) bool { return c == cluster })

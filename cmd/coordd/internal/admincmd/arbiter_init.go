@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -16,6 +15,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -212,21 +212,24 @@ func checkInitialized(ctx context.Context, s arbiter.Store) error {
 func (o *initOptions) initialize(
 	ctx context.Context, s arbiter.Store, stores []replicated.Replica, opts replicated.Options,
 ) error {
-	if err := confirmNewArbiter(o.cmd, o.yes, o.findMember, stores); err != nil {
+	found, err := o.listClusters(ctx, stores)
+	if err != nil {
+		return err
+	} else if err := confirmNewArbiter(o.cmd, o.yes, o.findMember, stores); err != nil {
 		return err
 	} else if err := opts.Confirm(replicated.Plan{}); err != nil {
 		return err
 	}
-	names, err := listClusters(ctx, stores)
-	if err != nil && !stores[0].Plain {
-		return err
-	} else if err != nil { // a single table needs no permission to list
-		fmt.Fprintf(o.cmd.ErrOrStderr(), "If the table already has a cluster, name it with --allow-cluster: %v\n", err)
-	}
 	ctx, cancel := context.WithTimeout(ctx, registerTimeout)
 	defer cancel()
-	for _, name := range names { // first, or any name could start the store's first cluster
+	// The names come first, or a waiting member with any name could start the store's first cluster.
+	for _, name := range found {
 		if err := arbiter.MarkUsed(ctx, s, name); err != nil {
+			return err
+		}
+	}
+	for _, name := range o.allow {
+		if _, err := arbiter.AllowCluster(ctx, s, name); err != nil {
 			return err
 		}
 	}
@@ -234,21 +237,19 @@ func (o *initOptions) initialize(
 	return err
 }
 
-// listClusters returns the names that have a root register in any of the stores.
-func listClusters(ctx context.Context, stores []replicated.Replica) (names []string, _ error) {
+// listClusters returns the clusters in any of the stores. The operator may name them instead, because members need
+// no permission to list a table.
+func (o *initOptions) listClusters(ctx context.Context, stores []replicated.Replica) ([]string, error) {
+	var all []string
 	for _, r := range stores {
 		keys, err := r.Store.Keys(ctx)
-		if err != nil {
-			return nil, fmt.Errorf("cannot list the keys of %s: %w", r.Name, arbiter.Cause(err))
+		if err != nil && len(o.allow) == 0 {
+			return nil, errs.Errorf(err, "cannot list the clusters in %s: %v; "+
+				"pass the members' --arbiter-name (default: coordd) as --allow-cluster", r.Name, arbiter.Cause(err))
 		}
-		for _, key := range keys {
-			name, _, _ := strings.Cut(key, "/")
-			if key == authority.RootKey(name) && !slices.Contains(names, name) {
-				names = append(names, name)
-			}
-		}
+		all = append(all, keys...)
 	}
-	return names, nil
+	return registers.Names(all), nil
 }
 
 // interactive reports whether an operator can see a prompt and respond to it.

@@ -169,12 +169,19 @@ func (o *recoverOptions) apply(cmd *cobra.Command, r registers.Recovery, confirm
 		return errs.Advise(err, "if the only store is lost, stop all members, run coordd arbiter init --yes, "+
 			"and run this command again")
 	case errors.Is(err, registers.ErrNoRecord):
+		if names, _ := arbiter.Clusters(cmd.Context(), r.Store); len(names) > 0 && !slices.Contains(names, r.Name) {
+			err = fmt.Errorf("%w, only of %q", err, names)
+		}
 		return cli.Usagef("%w: check the arbiter flags and --name, or stop all members and pass --members, "+
 			"--last-epoch (a recent token divided by 2^32) and --cluster-id (from a member's identity.json)", err)
 	case errors.Is(err, authority.ErrForeign), errors.Is(err, leases.ErrUnreadable):
 		return cli.Exit(cli.ExitBadData, err)
 	case err != nil:
 		return err
+	}
+	if name := registers.OtherName(cmd.Context(), r.Store, root.Cluster, r.Name); name != "" {
+		return cli.Usagef("cluster %v has the name %q, and a recovery as %q would split it; correct --name, "+
+			"and any member's --arbiter-name", root.Cluster, name, r.Name)
 	}
 	if err := o.out.Print(cmd.OutOrStdout(), recoveryView{
 		root.Cluster, root.Epoch, root.Candidates, root.Grace().Milliseconds(), root.Ceiling(), o.maxTTL,

@@ -18,6 +18,7 @@ import (
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/leases"
 	leasetable "github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
@@ -277,6 +278,61 @@ func TestArbiterCheckWarnsOfANameThatCannotStart(t *testing.T) {
 		checks := checkStores(t.Context(), stores, check.Limits{}, cluster).Checks
 		if got := slices.ContainsFunc(checks, func(f findingView) bool { return f.Name == "name" }); got != want {
 			t.Errorf("%s: got %+v, want a warning: %v", cluster, checks, want)
+		}
+	}
+}
+
+type unlistable struct{ *arbiter.Memory }
+
+func (unlistable) Keys(context.Context) ([]string, error) { return nil, errors.New("denied") }
+
+func TestInitAllowsNoOtherNameInATableThatHasACluster(t *testing.T) {
+	for name, c := range map[string]struct {
+		keys, allow []string
+		unlistable  bool
+		want        error // for a new name
+	}{
+		"backup":               {keys: []string{"billing/backup"}, want: arbiter.ErrNameUnknown},
+		"drill":                {keys: []string{"drill-1/root", "drill-1/temporary"}},
+		"unlistable":           {unlistable: true, want: arbiter.ErrNotInitialized},
+		"unlistable but named": {unlistable: true, allow: []string{"billing"}, want: arbiter.ErrNameUnknown},
+	} {
+		r := newRegisters(t)
+		for _, key := range c.keys {
+			r.write(key, []byte("{}"))
+		}
+		stores := []replicated.Replica{{Store: r.store, Name: "table", Plain: true}}
+		if c.unlistable {
+			stores[0].Store = unlistable{r.store}
+		}
+		table := replicated.New(stores, nil)
+		defer table.Close()
+		o := initOptions{cmd: &cobra.Command{}, allow: c.allow}
+		o.findMember = func(context.Context) (*LocalMember, error) { return nil, nil }
+		o.cmd.SetErr(io.Discard)
+		opts := replicated.Options{Confirm: func(replicated.Plan) error { return nil }}
+		err := o.initialize(t.Context(), table, stores, opts)
+		if got := arbiter.CheckBootstrap(t.Context(), table, "biling"); !errors.Is(got, c.want) {
+			t.Errorf("%s: init returned %v, and a bootstrap %v; want %v", name, err, got, c.want)
+		}
+	}
+}
+
+func TestRecoveryUnderAnotherNameDoesNotSplitACluster(t *testing.T) {
+	r := newRegisters(t)
+	r.root(nil)
+	reg, _ := r.store.Load(t.Context(), authority.RootKey("billing"))
+	known, err := authority.DecodeRoot(reg.Data)
+	if err := errors.Join(err, arbiter.MarkUsed(t.Context(), r.store, "billing")); err != nil {
+		t.Fatal(err)
+	}
+	cmd := &cobra.Command{}
+	cmd.SetContext(t.Context())
+	for _, known := range []authority.Root{{}, known} {
+		recovery := registers.Recovery{Store: r.store, Name: "biling", Known: known}
+		err := new(recoverOptions).apply(cmd, recovery, func(*cobra.Command) error { return errors.New("asked") })
+		if cli.ExitCode(err) != cli.ExitUsage || !strings.Contains(err.Error(), `"billing"`) {
+			t.Errorf("got %v, want a refusal with the right name", err)
 		}
 	}
 }
