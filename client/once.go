@@ -145,7 +145,7 @@ func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result r
 		func(ctx context.Context) (runs.Run, error) {
 			finished, err := b.Finish(ctx, l.holderOf(run.Key), run.Attempt, result)
 			if invalid, ok := errors.AsType[*leases.InvalidError](err); ok && invalid.Field == "exit_code" &&
-				result == (runs.Result{ExitCode: runs.ExitUnsaved}) { // an older member must still complete the key
+				!result.Failed && result.ExitCode == runs.ExitUnsaved { // an older member must still complete the key
 				finished, err = b.Finish(ctx, l.holderOf(run.Key), run.Attempt, runs.Result{})
 			}
 			// The start was accepted, so unless an argument is wrong, a member is misconfigured.
@@ -156,8 +156,8 @@ func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result r
 		})
 }
 
-// RecentRuns returns the run of a key if it has one, and the latest runs of the job's other keys. The latest start
-// comes first. It retries until ctx ends.
+// RecentRuns returns a job's latest runs, those with unsaved state, and that of key unless it is empty. The latest
+// start comes first. It retries until ctx ends.
 func (c *Client) RecentRuns(ctx context.Context, name, key string) ([]runs.Run, error) {
 	b, err := c.Runs()
 	if err != nil {

@@ -54,6 +54,7 @@ type authorityDriver struct {
 	machine   *authority.Machine
 	changed   chan struct{} // closed and replaced when the authority state machine may have changed
 	formatErr error         // set if the last read found something other than a register, or an uninitialized store
+	nameErr   error         // see checkOwnName
 
 	changingVoters bool // see membership.changeVoters; guarded by mu
 
@@ -232,7 +233,11 @@ func (a *authorityDriver) root() (root authority.Root, known bool) {
 // err returns an error if the root register was read but is unusable. A lost shard does not count,
 // because it affects only its own names.
 func (a *authorityDriver) err() (err error) {
-	a.view(func(m *authority.Machine, _ clock.Instant) { err = cmp.Or(m.Err(), a.formatErr) })
+	a.view(func(m *authority.Machine, _ clock.Instant) {
+		if err = cmp.Or(m.Err(), a.formatErr); err != nil && a.nameErr != nil {
+			err = errs.Errorf(err, "%v", a.nameErr)
+		}
+	})
 	return err
 }
 
@@ -331,7 +336,6 @@ func (a *authorityDriver) load() (fresh bool) {
 	}
 	if errors.Is(err, arbiter.ErrDamaged) {
 		a.marked.Store(false) // the mark may be lost too
-		err = a.explainLostRoot(err)
 	} else if err == nil && reg.Version > 0 && !a.local.identity().HasArbiter {
 		err = a.markUsed()
 	}
@@ -345,8 +349,9 @@ func (a *authorityDriver) load() (fresh bool) {
 			a.log.Warn("arbiter is unreachable; one more failure may interrupt service", "err", err)
 		}
 	}
+	nameErr := a.checkOwnName(reg, err)
 	a.update(func(m *authority.Machine, now clock.Instant) {
-		a.formatErr = nil
+		a.formatErr, a.nameErr = nil, nameErr
 		if errors.Is(err, arbiter.ErrNotRegister) || refused {
 			a.formatErr = err
 		}

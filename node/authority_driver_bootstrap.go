@@ -41,19 +41,24 @@ func (a *authorityDriver) claimName(ctx context.Context) error {
 	return nil
 }
 
-// explainLostRoot replaces the text of err if the root register only seems lost because of a wrong arbiter name.
-// The advice to recover it would split the cluster.
-func (a *authorityDriver) explainLostRoot(err error) error {
-	if _, known := a.root(); known {
-		return err
+// checkOwnName follows a read of the root register. It returns an error if that only seems lost or foreign, because
+// the node has the wrong arbiter name. The usual advice would then split its cluster, or move it to another.
+func (a *authorityDriver) checkOwnName(reg arbiter.Register, loadErr error) error {
+	own := a.local.identity().Cluster
+	if _, known := a.root(); known || own.IsZero() {
+		return nil
+	}
+	root, err := authority.DecodeRoot(reg.Data)
+	if foreign := err == nil && root.Cluster != own; !foreign && !errors.Is(loadErr, arbiter.ErrDamaged) {
+		return nil
 	}
 	ctx, cancel := a.callContext()
 	defer cancel()
-	if name := registers.OtherName(ctx, a.cfg.Arbiter, a.local.identity().Cluster, a.cfg.ArbiterName); name != "" {
-		return errs.Errorf(err, "%s belongs to the cluster %q, not to %q; correct --arbiter-name",
+	if name := registers.OtherName(ctx, a.cfg.Arbiter, own, a.cfg.ArbiterName); name != "" {
+		return errs.Errorf(nil, "%s belongs to the cluster %q, not to %q; correct --arbiter-name",
 			a.cfg.Name, name, a.cfg.ArbiterName)
 	}
-	return err
+	return nil
 }
 
 // checkJoin is checkOtherClusters for a node without data that has found a cluster which does not list it.

@@ -254,15 +254,19 @@ func TestMistypedArbiterNameStartsNoSecondCluster(t *testing.T) {
 
 func TestMemberWithDataReportsAMistypedArbiterName(t *testing.T) {
 	t.Parallel()
-	cfg := node.Config{
-		Name: "n1", Listen: "127.0.0.1:0", DataDir: t.TempDir(), Arbiter: arbiter.NewMemory(), ArbiterName: "billing",
+	cfg := node.Config{Name: "n1", Listen: "127.0.0.1:0", Arbiter: arbiter.NewMemory()}
+	for _, cfg.ArbiterName = range []string{"staging", "billing"} {
+		cfg.DataDir = t.TempDir()
+		must(arbiter.AllowCluster(t.Context(), cfg.Arbiter, cfg.ArbiterName))
+		stop(t, serving(t, []*node.Node{start(t, cfg)}))
 	}
-	stop(t, serving(t, []*node.Node{start(t, cfg)}))
-	cfg.ArbiterName = "biling"
-	n := start(t, cfg)
-	eventually(t, "the member names its cluster", func() bool {
-		return strings.Contains(fmt.Sprint(n.Status().Authority.Err), `belongs to the cluster "billing"`)
-	})
+	for _, cfg.ArbiterName = range []string{"staging", "biling"} {
+		n := start(t, cfg)
+		eventually(t, "the member names its cluster", func() bool {
+			return strings.Contains(fmt.Sprint(n.Status().Authority.Err), `belongs to the cluster "billing"`)
+		})
+		stop(t, n)
+	}
 }
 
 func TestStatusWarnsOfDifferentFlagsAndARefusedCertificate(t *testing.T) {

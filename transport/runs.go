@@ -55,7 +55,7 @@ func (c runBackend) Finish(
 ) (r runs.Run, err error) {
 	req := &coorddv1.FinishRunRequest{
 		Lease: h.Name, Key: h.Key, Token: uint64(h.Token), Proof: h.Proof.String(),
-		Attempt: attempt, Failed: result.Failed, ExitCode: uint32(result.ExitCode),
+		Attempt: attempt, Failed: result.Failed, ExitCode: uint32(result.ExitCode), Checkpoint: result.Checkpoint,
 	}
 	err = c.write(ctx, isFinalForRun, func(ctx context.Context, api coorddv1.RunsClient) error {
 		resp, err := api.FinishRun(ctx, req)

@@ -257,6 +257,27 @@ func TestUnsyncedMemberNamesThoseItWaitsFor(t *testing.T) {
 	}
 }
 
+func TestMissingMembersThreatenAndThenBlockCheckpoints(t *testing.T) {
+	for members, want := range map[string]string{
+		"aws aws azure azure":   "",
+		"aws! aws! azure azure": "may not survive another failure without n1, n2",
+		"aws! aws azure! azure": "cannot restore their checkpoints without n1, n3",
+		"aws! aws aws":          "may not survive another failure without n1",
+		"aws! aws! aws":         "cannot restore their checkpoints without n1, n2",
+	} {
+		c := cluster(members, threeStores)
+		c.JobState = &coorddv1.JobState{Checkpoints: 1}
+		v := Assess(c)
+		got := v.Survival.GetHint()
+		for _, p := range v.Problems {
+			got += p.Cause
+		}
+		if strings.Count(got, "checkpoints") != min(len(want), 1) || !strings.Contains(got, want) {
+			t.Errorf("%s: got %q, want %q", members, got, want)
+		}
+	}
+}
+
 func TestShortageOfCPUIsAWarning(t *testing.T) {
 	c := cluster(twoClouds, threeStores)
 	c.Members[1].ShortOfCpu = true

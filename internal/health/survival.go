@@ -98,8 +98,29 @@ func (v view) survival() *coorddv1.Survival {
 	if len(unplaced) > 0 {
 		hints = append(hints, "add site= to the --arbiter URL of "+strings.Join(unplaced, " and "))
 	}
+	if names, groups := v.missingFromReads(); groups == 1 && len(s.Survives) > 0 {
+		hints = append(hints, "checkpoints may not survive another failure without "+names)
+	}
 	s.Hint = strings.Join(hints, "; ")
 	return s
+}
+
+// missingFromReads names the unreachable members, and counts their sites, or themselves if the cluster has only one.
+// A complete read of a checkpoint tolerates a count of 1. It reports nothing if the cluster has no checkpoints.
+func (v view) missingFromReads() (names string, count int) {
+	if v.JobState.GetCheckpoints() == 0 {
+		return "", 0
+	}
+	oneSite := !slices.ContainsFunc(v.members, func(m member) bool { return m.Site != v.members[0].Site })
+	groups := map[string]bool{}
+	for _, m := range v.members {
+		if !m.Reachable && oneSite {
+			groups[m.Name] = true
+		} else if !m.Reachable {
+			groups[m.Site] = true
+		}
+	}
+	return v.names(func(m member) bool { return !m.Reachable }), len(groups)
 }
 
 // after returns the effect of a failure.

@@ -52,6 +52,10 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 		add("other programs take the CPU of "+names+", so a failover may end leases",
 			"give each such member a higher CPU request, limit or priority, or move those programs")
 	}
+	if names, count := v.missingFromReads(); count > 1 {
+		add("jobs cannot restore their checkpoints without "+names,
+			"bring those members back, or start such a job with --restore any, which may repeat work")
+	}
 	for _, m := range v.members {
 		if m.Reachable && m.DataDirError != "" {
 			add(m.Name+" cannot use its data directory: "+m.DataDirError,

@@ -52,6 +52,8 @@ const (
 type Result struct {
 	Failed   bool
 	ExitCode uint8 // of a failed command; otherwise 0 or ExitUnsaved
+	// Checkpoint names the checkpoint that was not saved, with ExitUnsaved. If it is empty, that may be any.
+	Checkpoint string
 }
 
 // Run is the latest attempt for a key. Its times are from the members' clocks. A missed run has only
@@ -66,6 +68,8 @@ type Run struct {
 	StartedAt  time.Time    `json:"started_at"`
 	FinishedAt time.Time    `json:"finished_at,omitzero"`
 	ExitCode   uint8        `json:"exit_code,omitempty"`
+	// Checkpoint is Result.Checkpoint, if it is known. Only ListRequest.Recent returns it.
+	Checkpoint string `json:"-"`
 }
 
 // Unsaved reports whether r was completed without a save of its final state.
@@ -118,7 +122,8 @@ type ListRequest struct {
 	Key   string // if set, only this key
 	After string // Next of the previous page
 	Limit int    // 1 to MaxPage
-	// Recent adds the job's latest runs to that of Key, for two more reads of the arbiter. Older members ignore it.
+	// Recent selects the job's latest runs and those with unsaved state, besides that of Key. It takes only a few
+	// reads of the arbiter. Older members ignore it.
 	Recent bool
 }
 

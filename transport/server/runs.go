@@ -53,7 +53,8 @@ func (s *runService) FinishRun(ctx context.Context, r *coorddv1.FinishRunRequest
 			if r.ExitCode > math.MaxUint8 {
 				return &leases.InvalidError{Field: "exit_code", Value: fmt.Sprint(r.ExitCode), Want: "at most 255"}
 			}
-			run, err := s.backend.Finish(ctx, h, r.Attempt, runs.Result{Failed: r.Failed, ExitCode: uint8(r.ExitCode)})
+			result := runs.Result{Failed: r.Failed, ExitCode: uint8(r.ExitCode), Checkpoint: r.Checkpoint}
+			run, err := s.backend.Finish(ctx, h, r.Attempt, result)
 			resp.Run = wire.ToRun(run)
 			return err
 		}))

@@ -44,14 +44,6 @@ func (j *job) remove() { j.Hidden, j.Removed, j.Schedule = true, cmp.Or(j.Schedu
 // get returns a key's run, which is zero if it is not recent.
 func (j *job) get(key string) runs.Run { return findRun(j.Recent, key) }
 
-// running returns the first run without a result, or a zero one.
-func (j *job) running() runs.Run {
-	if i := slices.IndexFunc(j.Recent, func(r record) bool { return r.Outcome == runs.Started }); i >= 0 {
-		return j.Recent[i].run()
-	}
-	return runs.Run{}
-}
-
 // due returns the time that orders a run: its scheduled time if it has one, or else its start.
 func due(r runs.Run) time.Time { return cmp.Or(runs.ScheduledTime(r.Key), r.StartedAt) }
 

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"reflect"
 
 	"golang.org/x/sync/errgroup"
 
@@ -25,6 +26,8 @@ type jobMark struct {
 	LostUntil    int64  `json:"lost_until,omitempty"`
 	Cleared      string `json:"cleared,omitempty"`
 	ClearedAfter int64  `json:"cleared_after,omitempty"`
+	// Unsaved is in the order of the results. A member that drops it cannot record unsaved state either.
+	Unsaved []unsavedRun `json:"unsaved,omitempty"`
 }
 
 // storedMark is a jobMark as it was read.
@@ -80,7 +83,7 @@ func (s *Store) changeMark(ctx context.Context, lease string, change func(*jobMa
 			return err
 		}
 		next := old.jobMark
-		if change(&next); next == old.jobMark {
+		if change(&next); reflect.DeepEqual(next, old.jobMark) {
 			return nil
 		}
 		switch err := old.write(ctx, encode(next)); {

@@ -410,24 +410,25 @@ func (s *Store) loadJobs(ctx context.Context, prefix string) (map[string]*job, e
 	defer cancel()
 	names := slices.Collect(maps.Keys(all))
 	return all, forEach(ctx, len(names), func(ctx context.Context, i int) error {
-		_ = s.checkRunning(ctx, names[i], all[names[i]])
+		s.checkRunning(ctx, names[i], all[names[i]])
 		return nil
 	})
 }
 
 // checkRunning corrects a summary whose run has lost its lease. The record may have a result that the
 // summary lacks. It stores the correction, so that later lists need not read the record again.
-func (s *Store) checkRunning(ctx context.Context, lease string, j *job) error {
-	r := j.running()
-	if r.Attempt == 0 {
-		return nil
+func (s *Store) checkRunning(ctx context.Context, lease string, j *job) {
+	i := slices.IndexFunc(j.Recent, func(r record) bool { return r.Outcome == runs.Started })
+	if i < 0 {
+		return
 	}
+	r := j.Recent[i].run()
 	if state, err := s.state(ctx, lease); err != nil || state.Held && state.Token == r.Token {
-		return err
+		return
 	}
 	r, err := s.reload(ctx, lease, r)
 	if err != nil {
-		return err
+		return
 	}
 	j.add(ended(r))
 	_, _ = s.changeJob(ctx, lease, func(j *job) {
@@ -435,24 +436,20 @@ func (s *Store) checkRunning(ctx context.Context, lease string, j *job) error {
 			j.add(ended(r))
 		}
 	})
-	return nil
 }
 
 // listEarlierResult copies the result of another key from its record to the summary, if its holder died in between.
-// The summary would otherwise show that run as interrupted once h has started, and hide its unsaved state.
-func (s *Store) listEarlierResult(ctx context.Context, h runs.Holder, j *job) error {
-	running := j.running()
-	if running.Attempt == 0 || running.Key == h.Key || running.Token >= h.Token {
-		return nil
+// The summary would otherwise show that run as interrupted for good. A start does not depend on it.
+func (s *Store) listEarlierResult(ctx context.Context, h runs.Holder, j *job) {
+	last := j.latestAttempt().run()
+	if last.Attempt == 0 || !last.FinishedAt.IsZero() || last.Key == h.Key || last.Token >= h.Token {
+		return
 	}
-	b, err := s.load(ctx, h.Name, bucketOf(running.Key))
-	if b.damaged { // it blocks only its own keys
-		return nil
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	if r, _ := s.reload(ctx, h.Name, last); !r.FinishedAt.IsZero() {
+		_ = s.summarize(ctx, h.Name, r)
 	}
-	if r := b.get(running.Key); err == nil && r.Token == running.Token && r.Outcome != runs.Started {
-		return s.summarize(ctx, h.Name, r)
-	}
-	return err
 }
 
 // addMissed adds the missed times that may belong on a page to all of a job's runs.

@@ -395,35 +395,72 @@ func TestUnlistedResultOfADateKeyCountsForTheSchedule(t *testing.T) {
 	}
 }
 
-// The holder dies between the record and the summary.
-func TestUnlistedResultIsNeverOverlooked(t *testing.T) {
-	recent := runs.ListRequest{Lease: "job", Key: "next", Limit: runs.MaxPage, Recent: true}
-	for name, next := range map[string]func(*fixture, runs.Holder) error{
-		"list":  func(f *fixture, _ runs.Holder) error { _, err := f.List(t.Context(), recent); return err },
-		"start": func(f *fixture, h runs.Holder) error { _, _, err := f.Start(t.Context(), h, false); return err },
-	} {
-		f, ctx := newFixture(), t.Context()
-		h := f.grant("first")
-		f.Start(ctx, h, false)
-		f.failList(true)
-		f.Finish(ctx, h, 1, runs.Result{ExitCode: runs.ExitUnsaved})
-		f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
-			fails := c.Key == f.bucketKey("job", bucketOf("first"))
-			return faulty.Fault{Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[fails]}
-		})
-		h = f.grant("next")
-		if err := next(f, h); !errors.Is(err, leases.ErrUnavailable) {
-			t.Errorf("%s without the record: got %v, want %v", name, err, leases.ErrUnavailable)
-		}
-		f.arbiter.SetPlan(nil)
-		if err := next(f, h); err != nil {
-			t.Fatal(err)
-		}
-		if page, err := f.List(ctx, recent); err != nil || !runs.LastCompleted(page.Runs).Unsaved() {
-			t.Errorf("after a %s: got %v, %v, want the unsaved run", name, page.Runs, err)
-		}
+// failKey makes the calls to one register fail.
+func (f *fixture) failKey(key string) {
+	f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
+		return faulty.Fault{Kind: map[bool]faulty.Kind{true: faulty.Unreachable}[c.Key == key]}
+	})
+}
+
+// finishUnlisted completes a key whose holder dies between the record and the summary.
+func (f *fixture) finishUnlisted(t *testing.T, key string, result runs.Result) {
+	h := f.grant(key)
+	f.Start(t.Context(), h, false)
+	f.grant("")
+	f.Jobs(t.Context(), "") // it stores the run as interrupted
+	f.failKey(fmt.Sprint("c/jobs/", shardOf("job")))
+	if _, err := f.Finish(t.Context(), h, 1, result); !errors.Is(err, leases.ErrUnknownOutcome) {
+		t.Fatalf("got %v, want a result that is not listed", err)
+	}
+	f.arbiter.SetPlan(nil)
+}
+
+func TestNextKeyListsAnUnlistedResult(t *testing.T) {
+	f := newFixture()
+	f.finishUnlisted(t, "2025-12-31T01:00:00Z", runs.Result{})
+	f.complete(t, "2025-12-31T02:00:00Z")
+	if got := f.summary(t); got != "last, 2 completed, 1 completed" {
+		t.Errorf("got %q", got)
 	}
 }
+
+func TestUnsavedRunsAreFoundWithoutTheSummary(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	recent := runs.ListRequest{Lease: "job", Limit: runs.MaxPage, Recent: true}
+	want := func(when, text string) {
+		t.Helper()
+		page, err := f.List(ctx, recent)
+		var got string
+		for _, r := range page.Runs {
+			if r.Unsaved() && r.Checkpoint != "" {
+				got += r.Key + ":" + r.Checkpoint + " "
+			}
+		}
+		if err != nil || got != text {
+			t.Errorf("%s: got %q, %v, want %q", when, got, err, text)
+		}
+	}
+	for _, key := range []string{"a1", "a2", "b1"} {
+		f.finishUnlisted(t, key, runs.Result{ExitCode: runs.ExitUnsaved, Checkpoint: key[:1]})
+	}
+	want("at once", "b1:b a2:a ")
+	for i := range runs.MaxRecent + 1 {
+		f.complete(t, fmt.Sprint("later", i))
+	}
+	want("after other keys", "b1:b a2:a ")
+
+	bucket := f.bucketKey("job", bucketOf("a2"))
+	if f.failKey(bucket); !errors.Is(second(f.List(ctx, recent)), leases.ErrUnavailable) {
+		t.Error("the list succeeds without an unsaved run's record")
+	}
+	f.arbiter.SetPlan(nil)
+	reg, _ := f.memory.Load(ctx, bucket)
+	f.memory.CompareAndSwap(ctx, bucket, reg.Version, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("junk")})
+	f.Clear(ctx, "job", "b1")
+	want("with a damaged and a cleared record", "a2:a ")
+}
+
+func second[T any](_ T, err error) error { return err }
 
 func TestResultIsRetriedUntilItIsListed(t *testing.T) {
 	f, ctx := newFixture(), t.Context()

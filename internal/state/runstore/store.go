@@ -21,6 +21,7 @@ import (
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
+	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 const (
@@ -172,9 +173,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		if err := s.checkLostTime(ctx, h, old, mark.jobMark, recovered); err != nil {
 			return old, err
 		}
-		if err := s.listEarlierResult(ctx, h, &j); err != nil {
-			return old, err
-		}
+		s.listEarlierResult(ctx, h, &j)
 		started, marked = true, mark.exists()
 		return runs.Run{
 			Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(lease.Owner), Attempt: old.Attempt + 1,
@@ -237,6 +236,13 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 	} else if result.ExitCode != 0 && result.ExitCode != runs.ExitUnsaved {
 		return runs.Run{}, leases.Invalidf("exit_code", result.ExitCode, "0 or %d, unless the attempt failed",
 			runs.ExitUnsaved)
+	} else if len(result.Checkpoint) > checkpoints.MaxName {
+		return runs.Run{}, leases.Invalidf(
+			"checkpoint",
+			len(result.Checkpoint),
+			"at most %d bytes",
+			checkpoints.MaxName,
+		)
 	}
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
@@ -249,7 +255,9 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 			return r, fmt.Errorf("%w: key %q is at attempt %d, with token %v",
 				&leases.NotHeldError{Name: h.Name, Token: h.Token}, h.Key, r.Attempt, r.Token)
 		case r.Outcome == runs.Started:
-			r.Outcome, r.FinishedAt, r.ExitCode = outcome, s.now(), result.ExitCode
+			if r.Outcome, r.FinishedAt, r.ExitCode = outcome, s.now(), result.ExitCode; r.Unsaved() {
+				s.markUnsaved(ctx, h.Name, r, result.Checkpoint)
+			}
 		case r.Outcome != outcome:
 			return r, leases.Invalidf("outcome", string(outcome), "%s, which this attempt has already recorded",
 				string(r.Outcome))
@@ -382,7 +390,7 @@ func (s *Store) reload(ctx context.Context, lease string, r runs.Run) (runs.Run,
 
 // loadRuns returns the runs that req selects, in any order and from all pages.
 func (s *Store) loadRuns(ctx context.Context, req runs.ListRequest) (found []runs.Run, err error) {
-	if req.Key != "" {
+	if req.Key != "" || req.Recent {
 		return s.loadKey(ctx, req)
 	}
 	if err := s.enterList(ctx, s.runLists, arbiterqueue.Normal); err != nil {
@@ -395,20 +403,23 @@ func (s *Store) loadRuns(ctx context.Context, req runs.ListRequest) (found []run
 	return s.addMissed(ctx, req, found)
 }
 
-// loadKey is loadRuns for a request with a key.
+// loadKey is loadRuns for a request with a key, or for the recent runs.
 func (s *Store) loadKey(ctx context.Context, req runs.ListRequest) (found []runs.Run, err error) {
-	b, err := s.load(ctx, req.Lease, bucketOf(req.Key))
-	if r := b.get(req.Key); r.Attempt > 0 {
-		found = append(found, r)
+	var own runs.Run
+	if req.Key != "" {
+		b, err := s.load(ctx, req.Lease, bucketOf(req.Key))
+		if own = b.get(req.Key); err != nil {
+			return nil, err
+		}
 	}
-	if err != nil || !req.Recent {
-		return found, err
+	if req.Recent {
+		found, err = s.loadRecent(ctx, req.Lease)
 	}
-	j, _, err := s.loadJob(ctx, req.Lease)
-	if err == nil { // a caller that missed a result would restore the state from before it
-		err = s.checkRunning(ctx, req.Lease, &j)
+	found = slices.DeleteFunc(found, func(r runs.Run) bool { return r.Key == req.Key })
+	if own.Attempt > 0 {
+		found = append(found, own)
 	}
-	return append(found, slices.DeleteFunc(j.runs(), func(r runs.Run) bool { return r.Key == req.Key })...), err
+	return found, err
 }
 
 // cursor returns a string that sorts as r does.

@@ -17,6 +17,7 @@ func ToRun(r runs.Run) *coorddv1.Run {
 		Outcome:         coorddv1.RunOutcome(slices.Index(outcomes, r.Outcome)),
 		Previous:        coorddv1.RunOutcome(slices.Index(outcomes, r.Previous)),
 		StartedAtUnixMs: ToUnixMillis(r.StartedAt), FinishedAtUnixMs: ToUnixMillis(r.FinishedAt),
+		Checkpoint: r.Checkpoint,
 	}
 }
 
@@ -30,8 +31,8 @@ func FromRun(r *coorddv1.Run) runs.Run {
 	}
 	return runs.Run{
 		Key: r.GetKey(), Token: tokens.Token(r.GetToken()), Owner: fromOwner(r.GetOwner()), Attempt: r.GetAttempt(),
-		ExitCode: uint8(r.GetExitCode()),
-		Outcome:  outcome(r.GetOutcome()), Previous: outcome(r.GetPrevious()),
+		ExitCode: uint8(r.GetExitCode()), Checkpoint: r.GetCheckpoint(),
+		Outcome: outcome(r.GetOutcome()), Previous: outcome(r.GetPrevious()),
 		StartedAt:  fromUnixMillis(r.GetStartedAtUnixMs()).UTC(),
 		FinishedAt: fromUnixMillis(r.GetFinishedAtUnixMs()).UTC(),
 	}

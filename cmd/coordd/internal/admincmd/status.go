@@ -84,7 +84,7 @@ func describeJobs(ctx context.Context, c *transport.Conn) string {
 	defer cancel()
 	jobs, err := c.Runs().Jobs(ctx, "")
 	if err != nil && !errs.IsAny(err, leases.ErrDenied, leases.ErrInvalid) {
-		return "unknown, because the list cannot be read; run coordd runs list"
+		return "unknown, because the list is slow or cannot be read; run coordd runs list"
 	}
 	overdue, failing := 0, 0
 	for _, j := range jobs {

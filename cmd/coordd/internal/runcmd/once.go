@@ -177,7 +177,7 @@ func (j *job) finishRun(c *client.Client, lease *client.Lease, r supervisor.Resu
 	}
 	var success runs.Result
 	if !saved {
-		success.ExitCode = runs.ExitUnsaved
+		success = runs.Result{ExitCode: runs.ExitUnsaved, Checkpoint: string(j.dir.key)}
 	}
 	if err := j.recordResult(c, lease, success); err != nil {
 		return interrupted, err

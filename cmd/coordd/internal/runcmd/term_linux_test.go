@@ -261,6 +261,8 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			standby.want(completed, 0)
 		},
 		"final-save-fails-before-a-run-without-a-key": func(o *outageJob, name string) {
+			o.start(name, "--once earlier --checkpoint-key older --checkpoint-dir "+o.t.TempDir())
+			o.want(completed, 0)
 			here, elsewhere := o.leaveUnsaved(name), o.t.TempDir()
 			o.noKey, o.script = true, "grep -q first "+here+"/cursor"
 			o.start(name, "--checkpoint-dir "+elsewhere)
@@ -268,6 +270,8 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.start(name, "--elect --checkpoint-dir "+elsewhere)
 			o.want(notStarted, cli.ExitStateLost)
 			o.start(name, "--checkpoint-key other --checkpoint-dir "+elsewhere)
+			o.want(completed, 0)
+			o.start(name, "--checkpoint-key older --checkpoint-dir "+elsewhere)
 			o.want(completed, 0)
 			o.start(name, "--once without-a-directory")
 			o.want(completed, 0)

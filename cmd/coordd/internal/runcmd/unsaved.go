@@ -36,14 +36,14 @@ func (s *saver) mark(write func(*savedir.Dir, savedir.Mark) error) {
 	}
 }
 
-// readMark reports whether the directory has the state of a run. See savedir.Dir.ReadMark for the other results.
-func (s *saver) readMark(r runs.Run, saved savedir.Files) (here bool, checkpoint, lost string, _ error) {
+// readMark is savedir.Dir.ReadMark with a time limit.
+func (s *saver) readMark(saved savedir.Files) (_ savedir.Mark, lost string, _ error) {
 	var m savedir.Mark
 	var gone string
 	if err := s.job.disk.do(0, func() (err error) { m, gone, err = s.dir.ReadMark(saved); return err }); err != nil {
-		return false, "", "", err
+		return savedir.Mark{}, "", err
 	}
-	return m.Token == r.Token.String(), m.Checkpoint, gone, nil
+	return m, gone, nil
 }
 
 // saveLate follows the record of a completed key whose final save failed with err. It tries again, and corrects the
@@ -94,11 +94,12 @@ func (s *saver) tryNewLease(ctx context.Context, c *client.Client) error {
 		return err
 	}
 	recent, listErr := c.RecentRuns(ctx, j.name, j.once.key)
-	here, _, _, err := s.readMark(j.attempt, nil)
+	mark, _, err := s.readMark(nil)
 	if err := cmp.Or(listErr, err); err != nil {
 		return err
 	}
-	if !here || isLater(saved.View().Winner, j.attempt) || runs.LastCompleted(recent).Token > j.attempt.Token {
+	if mark.Token != j.attempt.Token.String() || isLater(saved.View().Winner, j.attempt) ||
+		runs.LastCompleted(recent).Token > j.attempt.Token {
 		return errors.New("a later run has started")
 	}
 	s.checkpoint, s.saved = saved, nil
@@ -114,13 +115,17 @@ func (j *job) readRunsWithoutKey(ctx context.Context, c *client.Client, saved *c
 	if j.once.key != "" {
 		return nil
 	}
-	if j.recent = nil; !saved.Complete() || saved.WithoutArbiter() {
+	if j.recent = nil; saved.WithoutArbiter() {
 		return nil
 	}
 	ctx, cancel := cli.WithFlagTimeout(ctx, j.dir.wait, "--restore-wait")
 	defer cancel()
-	j.recent, err = c.RecentRuns(ctx, j.name, runs.ManualPrefix) // any key will do
-	if err == nil || errors.Is(err, leases.ErrInvalid) {         // the cluster may have no arbiter
+	if j.dir.restore.Value == restoreAny {
+		ctx, cancel = cli.WithTimeout(ctx, cli.AnyReadTimeout)
+		defer cancel()
+	}
+	j.recent, err = c.RecentRuns(ctx, j.name, "")
+	if err == nil || errors.Is(err, leases.ErrInvalid) { // the cluster may have no arbiter
 		return nil
 	}
 	err = fmt.Errorf("cannot check whether a key has left newer state: %w", err)
@@ -134,22 +139,31 @@ func (j *job) readRunsWithoutKey(ctx context.Context, c *client.Client, saved *c
 // resume saves the directory in place of restoring it, if it has newer state than the checkpoint's winner, whose
 // content is files. It reports whether it did. If that state cannot be had, it fails unless --restore any is set.
 func (s *saver) resume(ctx context.Context, winner *checkpoints.Version, files savedir.Files) (resumed bool, _ error) {
-	j := s.job
-	run := runs.LastCompleted(slices.DeleteFunc(slices.Clone(j.recent), func(r runs.Run) bool { return !r.Unsaved() }))
-	if !run.Unsaved() || isLater(winner, run) {
+	j, own := s.job, string(s.job.dir.key)
+	unsaved := slices.DeleteFunc(slices.Clone(j.recent), func(r runs.Run) bool {
+		return !r.Unsaved() || isLater(winner, r)
+	})
+	if len(unsaved) == 0 {
 		return false, nil
 	}
-	here, checkpoint, lost, err := s.readMark(run, files)
+	mark, lost, err := s.readMark(files)
 	if err != nil {
 		return false, err
 	}
-	switch {
-	case here && checkpoint != string(j.dir.key):
+	isHere := func(r runs.Run) bool { return r.Token.String() == mark.Token }
+	if mark.Checkpoint != own && slices.ContainsFunc(unsaved, isHere) {
 		return false, errs.Errorf(checkpoints.ErrStateLost,
-			"it has the unsaved state of checkpoint %q; first run the job here with that --checkpoint-key", checkpoint)
-	case !here && winner == nil && j.dir.key != dirKey: // each run may have a checkpoint of its own
+			"it has the unsaved state of checkpoint %q; first run the job here with that --checkpoint-key",
+			mark.Checkpoint)
+	}
+	run := runs.LastCompleted(unsaved)
+	if run.Checkpoint != "" { // otherwise it may be that of any checkpoint
+		run = runs.LastCompleted(slices.DeleteFunc(unsaved, func(r runs.Run) bool { return r.Checkpoint != own }))
+	}
+	switch {
+	case !run.Unsaved():
 		return false, nil
-	case !here:
+	case !isHere(run):
 		return false, s.refuseOlderState(errUnsavedElsewhere, fmt.Sprintf("%v, but its final state is not saved", run),
 			"run the job in its --checkpoint-dir there")
 	case lost != "":

@@ -9,11 +9,12 @@
 package coorddv1
 
 import (
-	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
-	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
+
+	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
+	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 )
 
 const (
@@ -93,6 +94,7 @@ type Run struct {
 	StartedAtUnixMs  int64                  `protobuf:"varint,7,opt,name=started_at_unix_ms,json=startedAtUnixMs,proto3" json:"started_at_unix_ms,omitempty"`
 	FinishedAtUnixMs int64                  `protobuf:"varint,8,opt,name=finished_at_unix_ms,json=finishedAtUnixMs,proto3" json:"finished_at_unix_ms,omitempty"` // 0 without a result
 	ExitCode         uint32                 `protobuf:"varint,9,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"`                             // of a failed command, or 74 if a completed one did not save its final state
+	Checkpoint       string                 `protobuf:"bytes,10,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`                                         // the one that it did not save, if known; only in a list of recent runs
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -188,6 +190,13 @@ func (x *Run) GetExitCode() uint32 {
 		return x.ExitCode
 	}
 	return 0
+}
+
+func (x *Run) GetCheckpoint() string {
+	if x != nil {
+		return x.Checkpoint
+	}
+	return ""
 }
 
 // Job summarizes the runs of one lease.
@@ -452,6 +461,7 @@ type FinishRunRequest struct {
 	Attempt       uint32                 `protobuf:"varint,5,opt,name=attempt,proto3" json:"attempt,omitempty"` // from the start response
 	Failed        bool                   `protobuf:"varint,6,opt,name=failed,proto3" json:"failed,omitempty"`
 	ExitCode      uint32                 `protobuf:"varint,7,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"` // up to 255 with failed; otherwise 0, or 74 if the final state was not saved
+	Checkpoint    string                 `protobuf:"bytes,8,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`              // with 74, the name of the checkpoint that was not saved; empty: any
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -535,6 +545,13 @@ func (x *FinishRunRequest) GetExitCode() uint32 {
 	return 0
 }
 
+func (x *FinishRunRequest) GetCheckpoint() string {
+	if x != nil {
+		return x.Checkpoint
+	}
+	return ""
+}
+
 type FinishRunResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Run           *Run                   `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`
@@ -585,7 +602,7 @@ type ListRunsRequest struct {
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`        // optional; selects one run
 	After         string                 `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`    // next of the previous page
 	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`   // 1 to 5000; 0: 100
-	Recent        bool                   `protobuf:"varint,5,opt,name=recent,proto3" json:"recent,omitempty"` // with key, also lists the latest runs of other keys
+	Recent        bool                   `protobuf:"varint,5,opt,name=recent,proto3" json:"recent,omitempty"` // lists the latest runs and those with unsaved state, besides that of key
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1103,7 +1120,7 @@ var File_coordd_v1_runs_proto protoreflect.FileDescriptor
 
 const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\n" +
-	"\x14coordd/v1/runs.proto\x12\tcoordd.v1\x1a\x16coordd/v1/coordd.proto\"\xcc\x02\n" +
+	"\x14coordd/v1/runs.proto\x12\tcoordd.v1\x1a\x16coordd/v1/coordd.proto\"\xec\x02\n" +
 	"\x03Run\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
 	"\aoutcome\x18\x02 \x01(\x0e2\x15.coordd.v1.RunOutcomeR\aoutcome\x12\x14\n" +
@@ -1113,7 +1130,11 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\bprevious\x18\x06 \x01(\x0e2\x15.coordd.v1.RunOutcomeR\bprevious\x12+\n" +
 	"\x12started_at_unix_ms\x18\a \x01(\x03R\x0fstartedAtUnixMs\x12-\n" +
 	"\x13finished_at_unix_ms\x18\b \x01(\x03R\x10finishedAtUnixMs\x12\x1b\n" +
-	"\texit_code\x18\t \x01(\rR\bexitCode\"\x8a\x03\n" +
+	"\texit_code\x18\t \x01(\rR\bexitCode\x12\x1e\n" +
+	"\n" +
+	"checkpoint\x18\n" +
+	" \x01(\tR\n" +
+	"checkpoint\"\x8a\x03\n" +
 	"\x03Job\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x1a\n" +
 	"\bschedule\x18\x02 \x01(\tR\bschedule\x12\"\n" +
@@ -1135,7 +1156,7 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\bno_retry\x18\x05 \x01(\bR\anoRetry\"N\n" +
 	"\x10StartRunResponse\x12\x18\n" +
 	"\astarted\x18\x01 \x01(\bR\astarted\x12 \n" +
-	"\x03run\x18\x02 \x01(\v2\x0e.coordd.v1.RunR\x03run\"\xb5\x01\n" +
+	"\x03run\x18\x02 \x01(\v2\x0e.coordd.v1.RunR\x03run\"\xd5\x01\n" +
 	"\x10FinishRunRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
@@ -1143,7 +1164,10 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\x05proof\x18\x04 \x01(\tR\x05proof\x12\x18\n" +
 	"\aattempt\x18\x05 \x01(\rR\aattempt\x12\x16\n" +
 	"\x06failed\x18\x06 \x01(\bR\x06failed\x12\x1b\n" +
-	"\texit_code\x18\a \x01(\rR\bexitCode\"5\n" +
+	"\texit_code\x18\a \x01(\rR\bexitCode\x12\x1e\n" +
+	"\n" +
+	"checkpoint\x18\b \x01(\tR\n" +
+	"checkpoint\"5\n" +
 	"\x11FinishRunResponse\x12 \n" +
 	"\x03run\x18\x01 \x01(\v2\x0e.coordd.v1.RunR\x03run\"}\n" +
 	"\x0fListRunsRequest\x12\x14\n" +
@@ -1206,28 +1230,31 @@ func file_coordd_v1_runs_proto_rawDescGZIP() []byte {
 	return file_coordd_v1_runs_proto_rawDescData
 }
 
-var file_coordd_v1_runs_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_coordd_v1_runs_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
-var file_coordd_v1_runs_proto_goTypes = []any{
-	(RunOutcome)(0),             // 0: coordd.v1.RunOutcome
-	(*Run)(nil),                 // 1: coordd.v1.Run
-	(*Job)(nil),                 // 2: coordd.v1.Job
-	(*StartRunRequest)(nil),     // 3: coordd.v1.StartRunRequest
-	(*StartRunResponse)(nil),    // 4: coordd.v1.StartRunResponse
-	(*FinishRunRequest)(nil),    // 5: coordd.v1.FinishRunRequest
-	(*FinishRunResponse)(nil),   // 6: coordd.v1.FinishRunResponse
-	(*ListRunsRequest)(nil),     // 7: coordd.v1.ListRunsRequest
-	(*ListRunsResponse)(nil),    // 8: coordd.v1.ListRunsResponse
-	(*ClearRunRequest)(nil),     // 9: coordd.v1.ClearRunRequest
-	(*ClearRunResponse)(nil),    // 10: coordd.v1.ClearRunResponse
-	(*ScheduleJobRequest)(nil),  // 11: coordd.v1.ScheduleJobRequest
-	(*ScheduleJobResponse)(nil), // 12: coordd.v1.ScheduleJobResponse
-	(*ListJobsRequest)(nil),     // 13: coordd.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),    // 14: coordd.v1.ListJobsResponse
-	(*RemoveJobRequest)(nil),    // 15: coordd.v1.RemoveJobRequest
-	(*RemoveJobResponse)(nil),   // 16: coordd.v1.RemoveJobResponse
-	(*Owner)(nil),               // 17: coordd.v1.Owner
-}
+var (
+	file_coordd_v1_runs_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+	file_coordd_v1_runs_proto_msgTypes  = make([]protoimpl.MessageInfo, 16)
+	file_coordd_v1_runs_proto_goTypes   = []any{
+		RunOutcome(0),               // 0: coordd.v1.RunOutcome
+		(*Run)(nil),                 // 1: coordd.v1.Run
+		(*Job)(nil),                 // 2: coordd.v1.Job
+		(*StartRunRequest)(nil),     // 3: coordd.v1.StartRunRequest
+		(*StartRunResponse)(nil),    // 4: coordd.v1.StartRunResponse
+		(*FinishRunRequest)(nil),    // 5: coordd.v1.FinishRunRequest
+		(*FinishRunResponse)(nil),   // 6: coordd.v1.FinishRunResponse
+		(*ListRunsRequest)(nil),     // 7: coordd.v1.ListRunsRequest
+		(*ListRunsResponse)(nil),    // 8: coordd.v1.ListRunsResponse
+		(*ClearRunRequest)(nil),     // 9: coordd.v1.ClearRunRequest
+		(*ClearRunResponse)(nil),    // 10: coordd.v1.ClearRunResponse
+		(*ScheduleJobRequest)(nil),  // 11: coordd.v1.ScheduleJobRequest
+		(*ScheduleJobResponse)(nil), // 12: coordd.v1.ScheduleJobResponse
+		(*ListJobsRequest)(nil),     // 13: coordd.v1.ListJobsRequest
+		(*ListJobsResponse)(nil),    // 14: coordd.v1.ListJobsResponse
+		(*RemoveJobRequest)(nil),    // 15: coordd.v1.RemoveJobRequest
+		(*RemoveJobResponse)(nil),   // 16: coordd.v1.RemoveJobResponse
+		(*Owner)(nil),               // 17: coordd.v1.Owner
+	}
+)
+
 var file_coordd_v1_runs_proto_depIdxs = []int32{
 	0,  // 0: coordd.v1.Run.outcome:type_name -> coordd.v1.RunOutcome
 	17, // 1: coordd.v1.Run.owner:type_name -> coordd.v1.Owner
