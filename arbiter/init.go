@@ -122,6 +122,16 @@ func Clusters(ctx context.Context, s Store) ([]string, error) {
 	return r.Clusters, err
 }
 
+// KnownNames returns the sorted names that MarkUsed or AllowCluster has recorded in s.
+func KnownNames(ctx context.Context, s Store) ([]string, error) {
+	r, _, err := loadInit(ctx, s)
+	return r.known(), err
+}
+
+func (r *initRecord) known() []string {
+	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.Clusters, r.Allowed))))
+}
+
 // CheckBootstrap returns an error that matches ErrUnreachable unless a node may create the named cluster in s.
 // It also matches ErrNameUsed after MarkUsed, ErrNotInitialized for an external store that is not initialized, or
 // ErrNameUnknown. With an empty name, it checks only that s is initialized.
@@ -146,8 +156,7 @@ func ClaimBootstrap(ctx context.Context, s Store, cluster string) error {
 
 func (r *initRecord) checkBootstrap(s Store, cluster string) error {
 	_, isExternal := s.(external)
-	known := slices.Concat(r.Clusters, r.Allowed)
-	slices.Sort(known)
+	known := r.known()
 	switch {
 	case slices.Contains(r.Clusters, cluster):
 		return refusal(ErrNameUsed)
@@ -158,7 +167,7 @@ func (r *initRecord) checkBootstrap(s Store, cluster string) error {
 	case len(known) > 0 && cluster != "" && !slices.Contains(known, cluster):
 		const format = "the arbiter allows no cluster %q, only %q; correct --arbiter-name, run coordd arbiter " +
 			"recover if it has lost that cluster, or coordd arbiter init --allow-cluster %[1]s to start a new one"
-		return refusal(errs.Errorf(ErrNameUnknown, format, cluster, slices.Compact(known)))
+		return refusal(errs.Errorf(ErrNameUnknown, format, cluster, known))
 	}
 	return nil
 }

@@ -156,8 +156,8 @@ func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result r
 		})
 }
 
-// RecentRuns returns a job's latest runs, those with unsaved state, and that of key unless it is empty. The latest
-// start comes first. It retries until ctx ends.
+// RecentRuns returns a job's latest runs, those with unsaved state, and that of key, which may be runs.NoKey. The
+// latest start comes first. It retries until ctx ends.
 func (c *Client) RecentRuns(ctx context.Context, name, key string) ([]runs.Run, error) {
 	b, err := c.Runs()
 	if err != nil {

@@ -54,7 +54,7 @@ func (a *authorityDriver) checkOwnName(reg arbiter.Register, loadErr error) erro
 	}
 	ctx, cancel := a.callContext()
 	defer cancel()
-	if name := registers.OtherName(ctx, a.cfg.Arbiter, own, a.cfg.ArbiterName); name != "" {
+	if name, _ := registers.OtherName(ctx, a.cfg.Arbiter, own, a.cfg.ArbiterName); name != "" {
 		return errs.Errorf(nil, "%s belongs to the cluster %q, not to %q; correct --arbiter-name",
 			a.cfg.Name, name, a.cfg.ArbiterName)
 	}

@@ -74,7 +74,8 @@ func (c runBackend) List(ctx context.Context, r runs.ListRequest) (page runs.Pag
 		Lease: r.Lease, Key: r.Key, After: r.After, Limit: uint32(r.Limit), Recent: r.Recent,
 	}
 	long := r.Key == "" // the node reads hundreds of registers
-	err = c.callAnyNode(ctx, anyNodeCall{timeout: completeReadTimeout, long: long, final: isFinalForRead, call: func(
+	final := func(err error) bool { return isFinalForRead(err) || errors.Is(err, runs.ErrRecordsLost) }
+	err = c.callAnyNode(ctx, anyNodeCall{timeout: completeReadTimeout, long: long, final: final, call: func(
 		ctx context.Context, l *link,
 	) error {
 		resp, err := coorddv1.NewRunsClient(l.cc).ListRuns(ctx, req)

@@ -99,7 +99,7 @@ func (v view) survival() *coorddv1.Survival {
 		hints = append(hints, "add site= to the --arbiter URL of "+strings.Join(unplaced, " and "))
 	}
 	if names, groups := v.missingFromReads(); groups == 1 && len(s.Survives) > 0 {
-		hints = append(hints, "checkpoints may not survive another failure without "+names)
+		hints = append(hints, "jobs with checkpoints may not survive another failure without "+names)
 	}
 	s.Hint = strings.Join(hints, "; ")
 	return s

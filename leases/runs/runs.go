@@ -68,8 +68,7 @@ type Run struct {
 	StartedAt  time.Time    `json:"started_at"`
 	FinishedAt time.Time    `json:"finished_at,omitzero"`
 	ExitCode   uint8        `json:"exit_code,omitempty"`
-	// Checkpoint is Result.Checkpoint, if it is known. Only ListRequest.Recent returns it.
-	Checkpoint string `json:"-"`
+	Checkpoint string       `json:"checkpoint,omitempty"` // see Result
 }
 
 // Unsaved reports whether r was completed without a save of its final state.
@@ -116,14 +115,18 @@ func ValidateKey(key string) error {
 	return nil
 }
 
+// NoKey is the key of a ListRequest for only the recent runs. With an empty key, it would read every record. Such a
+// request fails with ErrRecordsLost after a rollback of the job's records.
+const NoKey = "(none)"
+
 // ListRequest selects the runs of one job.
 type ListRequest struct {
 	Lease string
 	Key   string // if set, only this key
 	After string // Next of the previous page
 	Limit int    // 1 to MaxPage
-	// Recent selects the job's latest runs and those with unsaved state, besides that of Key. It takes only a few
-	// reads of the arbiter. Older members ignore it.
+	// Recent adds the job's latest runs and those with unsaved state to that of Key, for a few more reads of the
+	// arbiter. Older members ignore it.
 	Recent bool
 }
 

@@ -1,6 +1,7 @@
 package registers
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -34,18 +35,18 @@ func Names(keys []string) (names []string) {
 	return slices.Compact(names)
 }
 
-// OtherName returns the name under which s holds a cluster, unless that is own. It returns "" if it finds none,
-// which may be because it has no right to read it.
-func OtherName(ctx context.Context, s arbiter.Store, cluster leases.ID, own string) string {
-	names, _ := arbiter.Clusters(ctx, s)
-	for _, name := range names {
-		if name == own {
-			continue
-		}
-		reg, _ := s.Load(ctx, authority.RootKey(name))
-		if root, err := authority.DecodeRoot(reg.Data); err == nil && root.Cluster == cluster {
-			return name
+// OtherName returns the name under which s holds a cluster or its backup, unless that is own. If it finds none, it
+// returns "" and the error of any read that failed.
+func OtherName(ctx context.Context, s arbiter.Store, cluster leases.ID, own string) (string, error) {
+	names, failed := arbiter.KnownNames(ctx, s)
+	for _, name := range slices.DeleteFunc(names, func(name string) bool { return name == own }) {
+		for _, key := range []string{authority.RootKey(name), backupKey(name)} {
+			reg, err := orDamaged(s.Load(ctx, key))
+			if root, invalid := authority.DecodeRoot(reg.Data); invalid == nil && root.Cluster == cluster {
+				return name, nil
+			}
+			failed = cmp.Or(failed, err)
 		}
 	}
-	return ""
+	return "", failed
 }

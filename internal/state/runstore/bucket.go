@@ -52,6 +52,8 @@ type record struct {
 	Finished int64        `json:"f,omitempty"`
 	ExitCode uint8        `json:"e,omitempty"`
 	Expires  int64        `json:"x,omitempty"` // set by the writer, so that a member with a shorter retention keeps it
+
+	Checkpoint string `json:"c,omitempty"` // without it, unsaved state counts for every checkpoint
 }
 
 func recordOf(r runs.Run) record {
@@ -59,6 +61,7 @@ func recordOf(r runs.Run) record {
 		Key: r.Key, Outcome: r.Outcome, Token: uint64(r.Token), Owner: r.Owner, Attempt: r.Attempt,
 		Previous: r.Previous,
 		Started:  r.StartedAt.UnixMilli(), Finished: max(r.FinishedAt.UnixMilli(), 0), ExitCode: r.ExitCode,
+		Checkpoint: r.Checkpoint,
 	}
 }
 
@@ -67,6 +70,7 @@ func (r record) run() runs.Run {
 		Key: r.Key, Outcome: r.Outcome, Token: tokens.Token(r.Token), Owner: r.Owner, Attempt: r.Attempt,
 		Previous:  r.Previous,
 		StartedAt: toTime(r.Started), FinishedAt: toTime(r.Finished), ExitCode: r.ExitCode,
+		Checkpoint: r.Checkpoint,
 	}
 }
 
@@ -110,6 +114,9 @@ func (b *bucket) set(key string, r runs.Run, now time.Time, retention time.Durat
 		b.Records = append(b.Records, added)
 	}
 	if r.Outcome != runs.Started {
+		if r.Checkpoint != "" && b.full() { // no start has reserved room for it
+			b.Records[len(b.Records)-1].Checkpoint = ""
+		}
 		return true
 	}
 	if b.evict(cutoff, maxEvicted); !b.full() {

@@ -12,7 +12,7 @@ import (
 // a format" in CONTRIBUTING.md. An older member drops unknown fields when it writes.
 func TestEncodingIsFixed(t *testing.T) {
 	owner := leases.Owner{Label: "l", Site: "s", Host: "h", PID: 1}
-	records := []record{{"key", runs.Completed, 2, owner, 3, runs.Failed, 4, 5, 6, 7}}
+	records := []record{{"key", runs.Completed, 2, owner, 3, runs.Failed, 4, 5, 6, 7, ""}} // Checkpoint may be dropped
 	schedule := scheduleState{"@daily", 1, "@hourly", "@weekly", 2, 3, 4}
 	j := job{schedule, 5, 6, records, true, "@monthly", "id", 0, false} // Trimmed and Whole may be dropped
 	golden.Encodings(t, "runs-level1",

@@ -26,8 +26,8 @@ type jobMark struct {
 	LostUntil    int64  `json:"lost_until,omitempty"`
 	Cleared      string `json:"cleared,omitempty"`
 	ClearedAfter int64  `json:"cleared_after,omitempty"`
-	// Unsaved is in the order of the results. A member that drops it cannot record unsaved state either.
-	Unsaved []unsavedRun `json:"unsaved,omitempty"`
+	// Unsaved has the latest run that did not save each checkpoint. If an older member drops it, the summary remains.
+	Unsaved []record `json:"unsaved,omitempty"`
 }
 
 // storedMark is a jobMark as it was read.

@@ -15,6 +15,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/retry"
@@ -268,10 +270,12 @@ func (s *Store) writeShard(ctx context.Context, index int, changes []*jobChange)
 	}
 }
 
-// summarize adds a run to its job's summary.
+// summarize adds a run to its job's summary, and to its mark if it left its state unsaved.
 func (s *Store) summarize(ctx context.Context, lease string, r runs.Run) error {
+	var mark errgroup.Group // slow stores leave a result little time
+	mark.Go(func() error { return s.markUnsaved(ctx, lease, r) })
 	_, err := s.changeJob(ctx, lease, func(j *job) { j.add(r) })
-	return err
+	return cmp.Or(err, mark.Wait())
 }
 
 // SetSchedule implements runs.Backend.
@@ -430,6 +434,7 @@ func (s *Store) checkRunning(ctx context.Context, lease string, j *job) {
 	if err != nil {
 		return
 	}
+	_ = s.markUnsaved(ctx, lease, r)
 	j.add(ended(r))
 	_, _ = s.changeJob(ctx, lease, func(j *job) {
 		if j.listed() { // otherwise the job was just removed

@@ -404,11 +404,12 @@ func (f *fixture) failKey(key string) {
 
 // finishUnlisted completes a key whose holder dies between the record and the summary.
 func (f *fixture) finishUnlisted(t *testing.T, key string, result runs.Result) {
+	t.Helper()
 	h := f.grant(key)
 	f.Start(t.Context(), h, false)
 	f.grant("")
 	f.Jobs(t.Context(), "") // it stores the run as interrupted
-	f.failKey(fmt.Sprint("c/jobs/", shardOf("job")))
+	f.failList(true)        // and the mark
 	if _, err := f.Finish(t.Context(), h, 1, result); !errors.Is(err, leases.ErrUnknownOutcome) {
 		t.Fatalf("got %v, want a result that is not listed", err)
 	}
@@ -426,13 +427,13 @@ func TestNextKeyListsAnUnlistedResult(t *testing.T) {
 
 func TestUnsavedRunsAreFoundWithoutTheSummary(t *testing.T) {
 	f, ctx := newFixture(), t.Context()
-	recent := runs.ListRequest{Lease: "job", Limit: runs.MaxPage, Recent: true}
+	recent := runs.ListRequest{Lease: "job", Key: runs.NoKey, Limit: runs.MaxPage, Recent: true}
 	want := func(when, text string) {
 		t.Helper()
 		page, err := f.List(ctx, recent)
 		var got string
 		for _, r := range page.Runs {
-			if r.Unsaved() && r.Checkpoint != "" {
+			if r.Unsaved() {
 				got += r.Key + ":" + r.Checkpoint + " "
 			}
 		}
@@ -443,7 +444,7 @@ func TestUnsavedRunsAreFoundWithoutTheSummary(t *testing.T) {
 	for _, key := range []string{"a1", "a2", "b1"} {
 		f.finishUnlisted(t, key, runs.Result{ExitCode: runs.ExitUnsaved, Checkpoint: key[:1]})
 	}
-	want("at once", "b1:b a2:a ")
+	want("at once", "b1:b a2:a a1:a ")
 	for i := range runs.MaxRecent + 1 {
 		f.complete(t, fmt.Sprint("later", i))
 	}
@@ -458,6 +459,20 @@ func TestUnsavedRunsAreFoundWithoutTheSummary(t *testing.T) {
 	f.memory.CompareAndSwap(ctx, bucket, reg.Version, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("junk")})
 	f.Clear(ctx, "job", "b1")
 	want("with a damaged and a cleared record", "a2:a ")
+}
+
+func TestResultIsRetriedUntilTheMarkHasIt(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	h, unsaved := f.grant("key"), runs.Result{ExitCode: runs.ExitUnsaved}
+	f.Start(ctx, h, false)
+	if f.failKey(f.markKey("job")); !errors.Is(second(f.Finish(ctx, h, 1, unsaved)), leases.ErrUnknownOutcome) {
+		t.Error("the result is confirmed without the mark")
+	}
+	f.arbiter.SetPlan(nil)
+	f.Finish(ctx, h, 1, unsaved)
+	if mark, err := f.loadMark(ctx, "job"); err != nil || len(mark.Unsaved) != 1 {
+		t.Errorf("got %+v, %v, want the unsaved run", mark.jobMark, err)
+	}
 }
 
 func second[T any](_ T, err error) error { return err }

@@ -76,6 +76,10 @@ func TestRollbackBlocksAJobUntilAccepted(t *testing.T) {
 				f.wantRefused(t, "lost", runs.ErrRecordsLost)
 				f.wantRefused(t, "lost", runs.ErrRecordsLost)
 				f.wantRefused(t, "new", runs.ErrRecordsLost)
+				withoutKey := runs.ListRequest{Lease: "job", Key: runs.NoKey, Limit: 1, Recent: true}
+				if _, err := f.List(t.Context(), withoutKey); !errors.Is(err, runs.ErrRecordsLost) {
+					t.Errorf("a run without a key got %v, want %v", err, runs.ErrRecordsLost)
+				}
 				f.wantAccepted(t)
 				if !f.complete(t, "lost") || f.complete(t, "lost") {
 					t.Error("the key did not run exactly once after the loss was accepted")

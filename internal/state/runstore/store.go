@@ -209,7 +209,7 @@ func (s *Store) listStart(ctx context.Context, lease string, r runs.Run, marked 
 		j.Whole = j.Whole || first && len(j.Recent) == 0
 		j.add(r)
 	})
-	return err
+	return cmp.Or(err, s.markUnsaved(ctx, lease, r))
 }
 
 // ended returns r as it is once its holder has lost the lease.
@@ -256,13 +256,13 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 				&leases.NotHeldError{Name: h.Name, Token: h.Token}, h.Key, r.Attempt, r.Token)
 		case r.Outcome == runs.Started:
 			if r.Outcome, r.FinishedAt, r.ExitCode = outcome, s.now(), result.ExitCode; r.Unsaved() {
-				s.markUnsaved(ctx, h.Name, r, result.Checkpoint)
+				r.Checkpoint = result.Checkpoint
 			}
 		case r.Outcome != outcome:
 			return r, leases.Invalidf("outcome", string(outcome), "%s, which this attempt has already recorded",
 				string(r.Outcome))
 		case r.Unsaved() && result.ExitCode == 0: // the later time keeps a delayed summary from undoing this
-			r.ExitCode, r.FinishedAt = 0, r.FinishedAt.Add(time.Millisecond)
+			r.ExitCode, r.Checkpoint, r.FinishedAt = 0, "", r.FinishedAt.Add(time.Millisecond)
 		}
 		return r, nil
 	})
@@ -390,7 +390,7 @@ func (s *Store) reload(ctx context.Context, lease string, r runs.Run) (runs.Run,
 
 // loadRuns returns the runs that req selects, in any order and from all pages.
 func (s *Store) loadRuns(ctx context.Context, req runs.ListRequest) (found []runs.Run, err error) {
-	if req.Key != "" || req.Recent {
+	if req.Key != "" {
 		return s.loadKey(ctx, req)
 	}
 	if err := s.enterList(ctx, s.runLists, arbiterqueue.Normal); err != nil {
@@ -403,17 +403,17 @@ func (s *Store) loadRuns(ctx context.Context, req runs.ListRequest) (found []run
 	return s.addMissed(ctx, req, found)
 }
 
-// loadKey is loadRuns for a request with a key, or for the recent runs.
+// loadKey is loadRuns for a request with a key.
 func (s *Store) loadKey(ctx context.Context, req runs.ListRequest) (found []runs.Run, err error) {
 	var own runs.Run
-	if req.Key != "" {
+	if req.Key != runs.NoKey || !req.Recent {
 		b, err := s.load(ctx, req.Lease, bucketOf(req.Key))
 		if own = b.get(req.Key); err != nil {
 			return nil, err
 		}
 	}
 	if req.Recent {
-		found, err = s.loadRecent(ctx, req.Lease)
+		found, err = s.loadRecent(ctx, req)
 	}
 	found = slices.DeleteFunc(found, func(r runs.Run) bool { return r.Key == req.Key })
 	if own.Attempt > 0 {

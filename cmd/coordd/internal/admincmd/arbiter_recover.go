@@ -164,24 +164,22 @@ func (o *recoverOptions) confirm(cmd *cobra.Command) error {
 // apply plans the recovery, and carries it out if confirm allows it.
 func (o *recoverOptions) apply(cmd *cobra.Command, r registers.Recovery, confirm func(*cobra.Command) error) error {
 	root, err := r.Plan(cmd.Context(), time.Now())
+	if err == nil || errors.Is(err, registers.ErrNoRecord) {
+		if err := checkRecoveryName(cmd.Context(), r); err != nil {
+			return err
+		}
+	}
 	switch {
 	case errors.Is(err, arbiter.ErrUnreachable) && len(o.store.URLs) == 1:
 		return errs.Advise(err, "if the only store is lost, stop all members, run coordd arbiter init --yes, "+
 			"and run this command again")
 	case errors.Is(err, registers.ErrNoRecord):
-		if names, _ := arbiter.Clusters(cmd.Context(), r.Store); len(names) > 0 && !slices.Contains(names, r.Name) {
-			err = fmt.Errorf("%w, only of %q", err, names)
-		}
 		return cli.Usagef("%w: check the arbiter flags and --name, or stop all members and pass --members, "+
 			"--last-epoch (a recent token divided by 2^32) and --cluster-id (from a member's identity.json)", err)
 	case errors.Is(err, authority.ErrForeign), errors.Is(err, leases.ErrUnreadable):
 		return cli.Exit(cli.ExitBadData, err)
 	case err != nil:
 		return err
-	}
-	if name := registers.OtherName(cmd.Context(), r.Store, root.Cluster, r.Name); name != "" {
-		return cli.Usagef("cluster %v has the name %q, and a recovery as %q would split it; correct --name, "+
-			"and any member's --arbiter-name", root.Cluster, name, r.Name)
 	}
 	if err := o.out.Print(cmd.OutOrStdout(), recoveryView{
 		root.Cluster, root.Epoch, root.Candidates, root.Grace().Milliseconds(), root.Ceiling(), o.maxTTL,
@@ -196,6 +194,34 @@ func (o *recoverOptions) apply(cmd *cobra.Command, r registers.Recovery, confirm
 		return cli.Exit(cli.ExitUnavailable, errs.Errorf(err, "%v; run this command again", err))
 	}
 	fmt.Fprintln(cmd.ErrOrStderr(), "Done. Start any stopped members, and follow the takeover with coordd status.")
+	return nil
+}
+
+// checkRecoveryName fails if the name may be a mistyped one. A recovery would then create a second cluster.
+func checkRecoveryName(ctx context.Context, r registers.Recovery) error {
+	ctx, cancel := context.WithTimeout(ctx, registerTimeout)
+	defer cancel()
+	probe := registers.Recovery{Store: r.Store, Name: r.Name}
+	if _, err := probe.Plan(ctx, time.Now()); !errors.Is(err, registers.ErrNoRecord) {
+		return err // the name has a cluster
+	}
+	known, err := arbiter.KnownNames(ctx, r.Store)
+	switch {
+	case err != nil || len(known) == 0:
+		return err
+	case !r.Known.Cluster.IsZero():
+		name, err := registers.OtherName(ctx, r.Store, r.Known.Cluster, r.Name)
+		if name != "" {
+			return cli.Usagef("cluster %v has the name %q, and a recovery as %q would split it; correct --name, "+
+				"and any member's --arbiter-name", r.Known.Cluster, name, r.Name)
+		} else if !slices.Contains(known, r.Name) {
+			return err
+		}
+	case !slices.Contains(known, r.Name):
+		return cli.Usagef("the arbiter knows no cluster %q, only %q; correct --name, or stop all members and pass "+
+			"--members, --last-epoch and --cluster-id (without that ID, first run coordd arbiter init "+
+			"--allow-cluster %[1]s)", r.Name, known)
+	}
 	return nil
 }
 

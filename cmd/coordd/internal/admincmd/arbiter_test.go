@@ -322,17 +322,22 @@ func TestRecoveryUnderAnotherNameDoesNotSplitACluster(t *testing.T) {
 	r := newRegisters(t)
 	r.root(nil)
 	reg, _ := r.store.Load(t.Context(), authority.RootKey("billing"))
+	r.write("billing/backup", reg.Data)
+	r.store.Delete(authority.RootKey("billing"))
 	known, err := authority.DecodeRoot(reg.Data)
-	if err := errors.Join(err, arbiter.MarkUsed(t.Context(), r.store, "billing")); err != nil {
+	_, allowErr := arbiter.AllowCluster(t.Context(), r.store, "billing")
+	if err := errors.Join(err, allowErr); err != nil {
 		t.Fatal(err)
 	}
-	cmd := &cobra.Command{}
+	cmd, asked := &cobra.Command{}, errors.New("asked")
 	cmd.SetContext(t.Context())
-	for _, known := range []authority.Root{{}, known} {
+	cmd.SetOut(io.Discard)
+	for id, isRefused := range map[leases.ID]bool{known.Cluster: true, {}: true, leases.NewID(): false} {
+		known.Cluster = id
 		recovery := registers.Recovery{Store: r.store, Name: "biling", Known: known}
-		err := new(recoverOptions).apply(cmd, recovery, func(*cobra.Command) error { return errors.New("asked") })
-		if cli.ExitCode(err) != cli.ExitUsage || !strings.Contains(err.Error(), `"billing"`) {
-			t.Errorf("got %v, want a refusal with the right name", err)
+		err := new(recoverOptions).apply(cmd, recovery, func(*cobra.Command) error { return asked })
+		if errors.Is(err, asked) == isRefused || strings.Contains(err.Error(), `"billing"`) != isRefused {
+			t.Errorf("ID %v: got %v, want a refusal with the right name: %v", id, err, isRefused)
 		}
 	}
 }

@@ -277,6 +277,9 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.want(completed, 0)
 			o.start(name, "--checkpoint-dir "+here)
 			o.want(completed, 0)
+			o.script = "true"
+			o.start(name, "--checkpoint-key new --checkpoint-dir "+here)
+			o.want(completed, 0)
 			o.script = "grep -q first " + elsewhere + "/cursor"
 			o.start(name, "--once next --checkpoint-dir "+elsewhere)
 			o.want(completed, 0)

@@ -124,16 +124,18 @@ func (j *job) readRunsWithoutKey(ctx context.Context, c *client.Client, saved *c
 		ctx, cancel = cli.WithTimeout(ctx, cli.AnyReadTimeout)
 		defer cancel()
 	}
-	j.recent, err = c.RecentRuns(ctx, j.name, "")
+	j.recent, err = c.RecentRuns(ctx, j.name, runs.NoKey)
 	if err == nil || errors.Is(err, leases.ErrInvalid) { // the cluster may have no arbiter
 		return nil
 	}
-	err = fmt.Errorf("cannot check whether a key has left newer state: %w", err)
-	if j.dir.restore.Value != restoreAny {
-		return errs.Advise(err, "use --restore any to accept possibly older state")
+	switch err = fmt.Errorf("cannot check whether a key has left newer state: %w", err); {
+	case j.dir.restore.Value == restoreAny:
+		j.warnf("run %s: %s", j.name, cli.OneLine(err))
+		return nil
+	case errors.Is(err, runs.ErrRecordsLost): // a standby must outlast the wait for the operator
+		return errs.Errorf(errUnsavedElsewhere, "%v", err)
 	}
-	j.warnf("run %s: %s", j.name, cli.OneLine(err))
-	return nil
+	return errs.Advise(err, "use --restore any to accept possibly older state")
 }
 
 // resume saves the directory in place of restoring it, if it has newer state than the checkpoint's winner, whose
@@ -153,13 +155,16 @@ func (s *saver) resume(ctx context.Context, winner *checkpoints.Version, files s
 	isHere := func(r runs.Run) bool { return r.Token.String() == mark.Token }
 	if mark.Checkpoint != own && slices.ContainsFunc(unsaved, isHere) {
 		return false, errs.Errorf(checkpoints.ErrStateLost,
-			"it has the unsaved state of checkpoint %q; first run the job here with that --checkpoint-key",
-			mark.Checkpoint)
+			"it has the unsaved state of checkpoint %q; to save it, run coordd run %s --checkpoint-key %s "+
+				"--checkpoint-dir %s -- true", mark.Checkpoint, cli.ShellQuote(j.name), cli.ShellQuote(mark.Checkpoint),
+			cli.ShellQuote(j.dir.path))
 	}
-	run := runs.LastCompleted(unsaved)
-	if run.Checkpoint != "" { // otherwise it may be that of any checkpoint
-		run = runs.LastCompleted(slices.DeleteFunc(unsaved, func(r runs.Run) bool { return r.Checkpoint != own }))
-	}
+	run := runs.LastCompleted(slices.DeleteFunc(unsaved, func(r runs.Run) bool {
+		if r.Checkpoint == "" { // it may be that of any checkpoint, but each run may also have a new one
+			return !isHere(r) && winner == nil && own != dirKey
+		}
+		return r.Checkpoint != own
+	}))
 	switch {
 	case !run.Unsaved():
 		return false, nil
@@ -182,6 +187,7 @@ func (s *saver) saveStateOf(ctx context.Context, run runs.Run) (saved bool, _ er
 	switch _, invalid := errors.AsType[*savedir.EntryError](err); {
 	case err == nil:
 		j.infof("run %s: saved the state that key %q left in %s", j.name, run.Key, j.dir.path)
+		_ = j.disk.do(0, func() error { return s.dir.Mark(savedir.Mark{}) }) // another checkpoint may use it now
 		return true, nil
 	case invalid: // a restore would fail too
 		return false, cli.Exit(cli.ExitUsage, err)

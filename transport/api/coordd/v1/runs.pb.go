@@ -94,7 +94,7 @@ type Run struct {
 	StartedAtUnixMs  int64                  `protobuf:"varint,7,opt,name=started_at_unix_ms,json=startedAtUnixMs,proto3" json:"started_at_unix_ms,omitempty"`
 	FinishedAtUnixMs int64                  `protobuf:"varint,8,opt,name=finished_at_unix_ms,json=finishedAtUnixMs,proto3" json:"finished_at_unix_ms,omitempty"` // 0 without a result
 	ExitCode         uint32                 `protobuf:"varint,9,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"`                             // of a failed command, or 74 if a completed one did not save its final state
-	Checkpoint       string                 `protobuf:"bytes,10,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`                                         // the one that it did not save, if known; only in a list of recent runs
+	Checkpoint       string                 `protobuf:"bytes,10,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`                                         // the one that it did not save, if known
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -602,7 +602,7 @@ type ListRunsRequest struct {
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`        // optional; selects one run
 	After         string                 `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`    // next of the previous page
 	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`   // 1 to 5000; 0: 100
-	Recent        bool                   `protobuf:"varint,5,opt,name=recent,proto3" json:"recent,omitempty"` // lists the latest runs and those with unsaved state, besides that of key
+	Recent        bool                   `protobuf:"varint,5,opt,name=recent,proto3" json:"recent,omitempty"` // with key, also lists the latest runs and those with unsaved state
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
