@@ -334,15 +334,14 @@ func (a *authorityDriver) load() (fresh bool) {
 	} else if err == nil {
 		err = a.checkJoin(reg)
 	}
-	if errors.Is(err, arbiter.ErrDamaged) {
-		a.marked.Store(false) // the mark may be lost too
-	} else if err == nil && reg.Version > 0 && !a.local.identity().HasArbiter {
+	damaged := errors.Is(err, arbiter.ErrDamaged)
+	if err == nil && reg.Version > 0 && !a.local.identity().HasArbiter {
 		err = a.markUsed()
 	}
 	a.metrics.observeArbiterCall("load", sent, err)
 	// report logs these
 	refused := errs.IsAny(err, arbiter.ErrNotInitialized, arbiter.ErrNameUsed, arbiter.ErrNameUnknown, errOtherCluster)
-	if failed := err != nil && !errors.Is(err, arbiter.ErrDamaged); a.unreachable.Swap(failed) != failed {
+	if failed := err != nil && !damaged; a.unreachable.Swap(failed) != failed {
 		if !failed {
 			a.log.Info("arbiter is reachable again")
 		} else if !refused {
@@ -357,6 +356,12 @@ func (a *authorityDriver) load() (fresh bool) {
 		}
 		m.Loaded(sent, now, reg, err)
 	})
+	if damaged {
+		a.marked.Store(false) // the mark may be lost too, now or before the recovery ends
+		if _, known := a.root(); known {
+			_ = a.writeMark() // so that a recovery can tell a mistyped name
+		}
+	}
 	return err == nil
 }
 
@@ -372,15 +377,18 @@ func (a *authorityDriver) markUsed() error {
 	if a.marked.Load() {
 		return nil
 	}
-	ctx, cancel := a.callContext()
-	defer cancel()
-	mark := arbiter.MarkUsed
-	if a.cfg.Temporary {
-		mark = registers.MarkTemporary
-	}
-	err := mark(ctx, a.cfg.Arbiter, a.cfg.ArbiterName)
+	err := a.writeMark()
 	a.marked.Store(err == nil)
 	return err
+}
+
+func (a *authorityDriver) writeMark() error {
+	ctx, cancel := a.callContext()
+	defer cancel()
+	if a.cfg.Temporary {
+		return registers.MarkTemporary(ctx, a.cfg.Arbiter, a.cfg.ArbiterName)
+	}
+	return arbiter.MarkUsed(ctx, a.cfg.Arbiter, a.cfg.ArbiterName)
 }
 
 func (a *authorityDriver) swap(s *authority.Swap) {

@@ -252,6 +252,15 @@ func TestMistypedArbiterNameStartsNoSecondCluster(t *testing.T) {
 	serving(t, []*node.Node{stray})
 }
 
+func TestRunningMemberRecordsItsNameInAWipedArbiter(t *testing.T) {
+	t.Parallel()
+	table := arbiter.NewMemory()
+	serving(t, []*node.Node{start(t, node.Config{Name: "n1", Listen: "127.0.0.1:0", InMemory: true, Arbiter: table})})
+	table.Delete(arbiter.InitKey)
+	table.Delete("coordd/root")
+	eventually(t, "the name is recorded", func() bool { return len(must(arbiter.Clusters(t.Context(), table))) == 1 })
+}
+
 func TestMemberWithDataReportsAMistypedArbiterName(t *testing.T) {
 	t.Parallel()
 	cfg := node.Config{Name: "n1", Listen: "127.0.0.1:0", Arbiter: arbiter.NewMemory()}

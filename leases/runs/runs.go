@@ -115,8 +115,7 @@ func ValidateKey(key string) error {
 	return nil
 }
 
-// NoKey is the key of a ListRequest for only the recent runs. With an empty key, it would read every record. Such a
-// request fails with ErrRecordsLost after a rollback of the job's records.
+// NoKey is the key of a ListRequest for only the recent runs. With an empty key, it would read every record.
 const NoKey = "(none)"
 
 // ListRequest selects the runs of one job.
@@ -126,7 +125,8 @@ type ListRequest struct {
 	After string // Next of the previous page
 	Limit int    // 1 to MaxPage
 	// Recent adds the job's latest runs and those with unsaved state to that of Key, for a few more reads of the
-	// arbiter. Older members ignore it.
+	// arbiter. After a rollback of the job's records, it fails with ErrRecordsLost unless Key is completed. Older
+	// members ignore it.
 	Recent bool
 }
 

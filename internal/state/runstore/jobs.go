@@ -443,20 +443,6 @@ func (s *Store) checkRunning(ctx context.Context, lease string, j *job) {
 	})
 }
 
-// listEarlierResult copies the result of another key from its record to the summary, if its holder died in between.
-// The summary would otherwise show that run as interrupted for good. A start does not depend on it.
-func (s *Store) listEarlierResult(ctx context.Context, h runs.Holder, j *job) {
-	last := j.latestAttempt().run()
-	if last.Attempt == 0 || !last.FinishedAt.IsZero() || last.Key == h.Key || last.Token >= h.Token {
-		return
-	}
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-	if r, _ := s.reload(ctx, h.Name, last); !r.FinishedAt.IsZero() {
-		_ = s.summarize(ctx, h.Name, r)
-	}
-}
-
 // addMissed adds the missed times that may belong on a page to all of a job's runs.
 func (s *Store) addMissed(ctx context.Context, req runs.ListRequest, all []runs.Run) ([]runs.Run, error) {
 	shard, err := s.loadShard(ctx, shardOf(req.Lease))

@@ -459,19 +459,26 @@ func TestUnsavedRunsAreFoundWithoutTheSummary(t *testing.T) {
 	f.memory.CompareAndSwap(ctx, bucket, reg.Version, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("junk")})
 	f.Clear(ctx, "job", "b1")
 	want("with a damaged and a cleared record", "a2:a ")
+	f.memory.Delete(bucket)
+	want("with a deleted record", "a2:a ")
 }
 
-func TestResultIsRetriedUntilTheMarkHasIt(t *testing.T) {
-	f, ctx := newFixture(), t.Context()
-	h, unsaved := f.grant("key"), runs.Result{ExitCode: runs.ExitUnsaved}
-	f.Start(ctx, h, false)
-	if f.failKey(f.markKey("job")); !errors.Is(second(f.Finish(ctx, h, 1, unsaved)), leases.ErrUnknownOutcome) {
-		t.Error("the result is confirmed without the mark")
-	}
-	f.arbiter.SetPlan(nil)
-	f.Finish(ctx, h, 1, unsaved)
-	if mark, err := f.loadMark(ctx, "job"); err != nil || len(mark.Unsaved) != 1 {
-		t.Errorf("got %+v, %v, want the unsaved run", mark.jobMark, err)
+func TestMarkGetsAnUnsavedRunAfterAFailedWrite(t *testing.T) {
+	for _, holderDies := range []bool{false, true} {
+		f, ctx := newFixture(), t.Context()
+		h, unsaved := f.grant("key"), runs.Result{ExitCode: runs.ExitUnsaved}
+		f.Start(ctx, h, false)
+		if f.failKey(f.markKey("job")); !errors.Is(second(f.Finish(ctx, h, 1, unsaved)), leases.ErrUnknownOutcome) {
+			t.Error("the result is confirmed without the mark")
+		}
+		if f.arbiter.SetPlan(nil); holderDies {
+			f.complete(t, "next")
+		} else {
+			f.Finish(ctx, h, 1, unsaved)
+		}
+		if mark, err := f.loadMark(ctx, "job"); err != nil || len(mark.Unsaved) != 1 {
+			t.Errorf("holder dies: %v: got %+v, %v, want the unsaved run", holderDies, mark.jobMark, err)
+		}
 	}
 }
 

@@ -76,10 +76,6 @@ func TestRollbackBlocksAJobUntilAccepted(t *testing.T) {
 				f.wantRefused(t, "lost", runs.ErrRecordsLost)
 				f.wantRefused(t, "lost", runs.ErrRecordsLost)
 				f.wantRefused(t, "new", runs.ErrRecordsLost)
-				withoutKey := runs.ListRequest{Lease: "job", Key: runs.NoKey, Limit: 1, Recent: true}
-				if _, err := f.List(t.Context(), withoutKey); !errors.Is(err, runs.ErrRecordsLost) {
-					t.Errorf("a run without a key got %v, want %v", err, runs.ErrRecordsLost)
-				}
 				f.wantAccepted(t)
 				if !f.complete(t, "lost") || f.complete(t, "lost") {
 					t.Error("the key did not run exactly once after the loss was accepted")
@@ -87,6 +83,22 @@ func TestRollbackBlocksAJobUntilAccepted(t *testing.T) {
 				f.complete(t, "later0") // one acceptance covers all buckets
 				f.completeMany(t, "new")
 			})
+		}
+	}
+}
+
+func TestRestoreNoticesARollbackOfAnUnsavedRun(t *testing.T) {
+	for _, key := range []string{runs.NoKey, "next"} {
+		f, ctx := newFixture(), t.Context()
+		f.withFloors()
+		h := f.grant("unsaved")
+		f.Start(ctx, h, false)
+		backup := backuptest.Take(f.memory)
+		f.Finish(ctx, h, 1, runs.Result{ExitCode: runs.ExitUnsaved})
+		backup.Restore(f.memory, "/runs/")
+		req := runs.ListRequest{Lease: "job", Key: key, Limit: 1, Recent: true}
+		if _, err := f.List(ctx, req); !errors.Is(err, runs.ErrRecordsLost) {
+			t.Errorf("key %q: got %v, want %v", key, err, runs.ErrRecordsLost)
 		}
 	}
 }

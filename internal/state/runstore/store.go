@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -143,7 +144,9 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 	case lease.Broken:
 		return runs.Run{}, false, &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
 	}
-	var marked bool // see listStart
+	var marked bool            // see listStart
+	var repairs sync.WaitGroup // they run beside the writes, because slow stores leave a start little time
+	defer repairs.Wait()
 	r, err := s.update(ctx, h.Name, h.Key, func(old runs.Run) (runs.Run, error) {
 		started = old.Outcome == runs.Started && old.Token == h.Token // this request is a retry
 		switch {
@@ -173,7 +176,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		if err := s.checkLostTime(ctx, h, old, mark.jobMark, recovered); err != nil {
 			return old, err
 		}
-		s.listEarlierResult(ctx, h, &j)
+		repairs.Go(func() { s.repairEarlier(ctx, h, &j, mark.jobMark) })
 		started, marked = true, mark.exists()
 		return runs.Run{
 			Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(lease.Owner), Attempt: old.Attempt + 1,
@@ -189,7 +192,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		}
 	} else if err == nil {
 		// A skipped start repairs an entry that is out of date, but need not wait for that.
-		ctx, cancel := context.WithTimeout(ctx, time.Second)
+		ctx, cancel := context.WithTimeout(ctx, repairTimeout)
 		defer cancel()
 		_ = s.listStart(ctx, h.Name, r, r.Outcome != runs.Interrupted) // an attempt with a result was listed
 	}
@@ -413,7 +416,7 @@ func (s *Store) loadKey(ctx context.Context, req runs.ListRequest) (found []runs
 		}
 	}
 	if req.Recent {
-		found, err = s.loadRecent(ctx, req)
+		found, err = s.loadRecent(ctx, req, own.Outcome != runs.Completed)
 	}
 	found = slices.DeleteFunc(found, func(r runs.Run) bool { return r.Key == req.Key })
 	if own.Attempt > 0 {

@@ -3,6 +3,7 @@ package runstore
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -11,8 +12,12 @@ import (
 // A run that restores a checkpoint must find any key that completed without saving it. The summary may be trimmed,
 // evicted or damaged, so the job's mark lists those keys too. Their records decide whether they are still unsaved.
 
-// maxUnsaved limits the checkpoints in that list. Each costs a read before a restore.
-const maxUnsaved = 8
+const (
+	// maxUnsaved limits the checkpoints in that list. Each costs a read before a restore.
+	maxUnsaved = 8
+	// repairTimeout limits a step that corrects the summary or the mark, and that a start does not depend on.
+	repairTimeout = time.Second
+)
 
 // markUnsaved makes r its checkpoint's entry in the mark, if r left its state unsaved.
 func (s *Store) markUnsaved(ctx context.Context, lease string, r runs.Run) error {
@@ -28,31 +33,64 @@ func (s *Store) markUnsaved(ctx context.Context, lease string, r runs.Run) error
 	})
 }
 
-// loadRecent returns a job's latest runs, and those that left their state unsaved.
-func (s *Store) loadRecent(ctx context.Context, req runs.ListRequest) ([]runs.Run, error) {
-	j, mark, err := s.loadJob(ctx, req.Lease)
-	if err == nil && req.Key == runs.NoKey { // no start follows that would notice the loss
-		err = s.checkRollback(ctx, runs.Holder{Ref: leases.Ref{Name: req.Lease}, Key: req.Key}, mark)
+// repairEarlier finishes the writes of an earlier key whose holder died after the record of its result. Once h has
+// started, the summary would show that run as interrupted for good, or drop it without an entry in the mark.
+func (s *Store) repairEarlier(ctx context.Context, h runs.Holder, j *job, mark jobMark) {
+	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
+	defer cancel()
+	if last := j.latestAttempt(); last.Attempt > 0 && last.Finished == 0 && last.Key != h.Key &&
+		last.Token < uint64(h.Token) {
+		if r, _ := s.reload(ctx, h.Name, last.run()); !r.FinishedAt.IsZero() {
+			_ = s.summarize(ctx, h.Name, r)
+		}
 	}
+	r := j.unsaved()
+	if !slices.ContainsFunc(mark.Unsaved, func(marked record) bool { return marked.Token >= uint64(r.Token) }) {
+		_ = s.markUnsaved(ctx, h.Name, r)
+	}
+}
+
+// loadRecent returns a job's latest runs, and those that left their state unsaved. If the caller may restore a
+// checkpoint, it fails after a rollback of the records.
+func (s *Store) loadRecent(ctx context.Context, req runs.ListRequest, mayRestore bool) ([]runs.Run, error) {
+	j, mark, err := s.loadJob(ctx, req.Lease)
 	if err != nil {
 		return nil, err
 	}
 	// A holder may have died between the record of its result and the other two writes.
 	isSettled := func(r record) bool { return r.Finished != 0 || r.Key == req.Key }
-	copies := append(slices.DeleteFunc(slices.Clone(j.Recent), isSettled), mark.Unsaved...)
-	recorded := make([]runs.Run, len(copies))
-	err = forEach(ctx, len(copies), func(ctx context.Context, i int) error {
-		b, err := s.load(ctx, req.Lease, bucketOf(copies[i].Key))
-		if recorded[i] = b.get(copies[i].Key); b.damaged { // it blocks only its own keys
-			recorded[i], err = copies[i].run(), nil
-		}
-		return err
-	})
+	recorded, err := s.loadRecords(ctx, req.Lease, append(slices.DeleteFunc(slices.Clone(j.Recent), isSettled),
+		mark.Unsaved...))
 	all := j.runs()
 	for _, r := range recorded {
 		if r.Outcome == runs.Completed {
 			all = append(slices.DeleteFunc(all, func(old runs.Run) bool { return old.Key == r.Key }), r)
 		}
 	}
-	return all, err
+	if err != nil || !mayRestore {
+		return all, err
+	}
+	if slices.ContainsFunc(mark.Unsaved, func(r record) bool { return !hasCompleted(recorded, r.Key) }) {
+		if mark, err = s.loadMark(ctx, req.Lease); err != nil { // the records may have shown a rollback
+			return nil, err
+		}
+	}
+	return all, s.checkRollback(ctx, runs.Holder{Ref: leases.Ref{Name: req.Lease}, Key: req.Key}, mark)
+}
+
+func hasCompleted(all []runs.Run, key string) bool {
+	return slices.ContainsFunc(all, func(r runs.Run) bool { return r.Key == key && r.Outcome == runs.Completed })
+}
+
+// loadRecords returns the current record of each copy. A damaged or missing bucket blocks only its own keys, so the
+// copy stands in for it.
+func (s *Store) loadRecords(ctx context.Context, lease string, copies []record) ([]runs.Run, error) {
+	recorded := make([]runs.Run, len(copies))
+	return recorded, forEach(ctx, len(copies), func(ctx context.Context, i int) error {
+		b, err := s.load(ctx, lease, bucketOf(copies[i].Key))
+		if recorded[i] = b.get(copies[i].Key); b.damaged || err == nil && !b.exists() {
+			recorded[i], err = copies[i].run(), nil
+		}
+		return err
+	})
 }

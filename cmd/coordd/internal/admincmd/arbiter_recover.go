@@ -1,6 +1,7 @@
 package admincmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -165,7 +166,7 @@ func (o *recoverOptions) confirm(cmd *cobra.Command) error {
 func (o *recoverOptions) apply(cmd *cobra.Command, r registers.Recovery, confirm func(*cobra.Command) error) error {
 	root, err := r.Plan(cmd.Context(), time.Now())
 	if err == nil || errors.Is(err, registers.ErrNoRecord) {
-		if err := checkRecoveryName(cmd.Context(), r); err != nil {
+		if err := checkRecoveryName(cmd.Context(), r, cmp.Or(root.Cluster, r.Known.Cluster)); err != nil {
 			return err
 		}
 	}
@@ -197,32 +198,33 @@ func (o *recoverOptions) apply(cmd *cobra.Command, r registers.Recovery, confirm
 	return nil
 }
 
-// checkRecoveryName fails if the name may be a mistyped one. A recovery would then create a second cluster.
-func checkRecoveryName(ctx context.Context, r registers.Recovery) error {
+// checkRecoveryName fails if the name may be a mistyped one. A recovery would then create a second cluster. id is that
+// of the planned cluster, or zero.
+func checkRecoveryName(ctx context.Context, r registers.Recovery, id leases.ID) error {
 	ctx, cancel := context.WithTimeout(ctx, registerTimeout)
 	defer cancel()
+	other, readErr := registers.OtherName(ctx, r.Store, id, r.Name)
+	if other != "" {
+		return cli.Usagef("cluster %v has the name %q, and a recovery as %q would split it; correct --name and any "+
+			"member's --arbiter-name, or if %[2]q is the wrong one, stop its members and delete %[2]s/root and "+
+			"%[2]s/backup", id, other, r.Name)
+	}
+	known, _ := arbiter.KnownNames(ctx, r.Store)
+	if len(known) == 0 || slices.Contains(known, r.Name) || !r.Known.Cluster.IsZero() && readErr == nil {
+		return nil
+	}
 	probe := registers.Recovery{Store: r.Store, Name: r.Name}
 	if _, err := probe.Plan(ctx, time.Now()); !errors.Is(err, registers.ErrNoRecord) {
 		return err // the name has a cluster
 	}
-	known, err := arbiter.KnownNames(ctx, r.Store)
-	switch {
-	case err != nil || len(known) == 0:
-		return err
-	case !r.Known.Cluster.IsZero():
-		name, err := registers.OtherName(ctx, r.Store, r.Known.Cluster, r.Name)
-		if name != "" {
-			return cli.Usagef("cluster %v has the name %q, and a recovery as %q would split it; correct --name, "+
-				"and any member's --arbiter-name", r.Known.Cluster, name, r.Name)
-		} else if !slices.Contains(known, r.Name) {
-			return err
-		}
-	case !slices.Contains(known, r.Name):
-		return cli.Usagef("the arbiter knows no cluster %q, only %q; correct --name, or stop all members and pass "+
-			"--members, --last-epoch and --cluster-id (without that ID, first run coordd arbiter init "+
-			"--allow-cluster %[1]s)", r.Name, known)
+	allow := "if the name is certainly right, run coordd arbiter init --allow-cluster " + r.Name +
+		" first; a wrong one starts a second cluster, which repeats jobs"
+	if !r.Known.Cluster.IsZero() {
+		cause := arbiter.Cause(readErr)
+		return cli.Usagef("cannot verify that cluster %v is none of %q: %v; %s", id, known, cause, allow)
 	}
-	return nil
+	return cli.Usagef("the arbiter knows no cluster %q, only %q; correct --name, or stop all members and pass "+
+		"--members, --last-epoch and --cluster-id. Without that ID, %s", r.Name, known, allow)
 }
 
 type recoveryView struct {

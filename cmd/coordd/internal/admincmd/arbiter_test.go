@@ -340,4 +340,10 @@ func TestRecoveryUnderAnotherNameDoesNotSplitACluster(t *testing.T) {
 			t.Errorf("ID %v: got %v, want a refusal with the right name: %v", id, err, isRefused)
 		}
 	}
+	r.write("biling/backup", reg.Data)
+	recovery := registers.Recovery{Store: r.store, Name: "biling"}
+	err = new(recoverOptions).apply(cmd, recovery, func(*cobra.Command) error { return asked })
+	if !strings.Contains(err.Error(), "delete billing/root") {
+		t.Errorf("with the ID under both names: got %v, want a refusal with a remedy", err)
+	}
 }
