@@ -463,6 +463,26 @@ func TestUnsavedRunsAreFoundWithoutTheSummary(t *testing.T) {
 	want("with a deleted record", "a2:a ")
 }
 
+func TestNameOfACheckpointNeverOverfillsABucket(t *testing.T) {
+	b, now := bucket{}, time.Now()
+	var keys []string
+	for key := "0"; b.set(key, runs.Run{Key: key, Outcome: runs.Started, Attempt: 1}, now, time.Hour); {
+		keys = append(keys, key)
+		key = fmt.Sprint(len(keys))
+	}
+	b.set(fmt.Sprint(len(keys)), runs.Run{}, now, time.Hour) // it did not fit
+	for _, key := range keys {
+		r := b.get(key)
+		r.Outcome, r.FinishedAt, r.ExitCode, r.Checkpoint = runs.Completed, now, runs.ExitUnsaved, strings.Repeat(
+			"c",
+			128,
+		)
+		if b.set(key, r, now, time.Hour); len(encode(b)) > arbiter.MaxData {
+			t.Fatalf("the result of key %s does not fit", key)
+		}
+	}
+}
+
 func TestMarkGetsAnUnsavedRunAfterAFailedWrite(t *testing.T) {
 	for _, holderDies := range []bool{false, true} {
 		f, ctx := newFixture(), t.Context()

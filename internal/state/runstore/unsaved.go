@@ -59,8 +59,8 @@ func (s *Store) loadRecent(ctx context.Context, req runs.ListRequest, mayRestore
 	}
 	// A holder may have died between the record of its result and the other two writes.
 	isSettled := func(r record) bool { return r.Finished != 0 || r.Key == req.Key }
-	recorded, err := s.loadRecords(ctx, req.Lease, append(slices.DeleteFunc(slices.Clone(j.Recent), isSettled),
-		mark.Unsaved...))
+	copies := append(slices.DeleteFunc(slices.Clone(j.Recent), isSettled), mark.Unsaved...)
+	recorded, err := s.loadRecords(ctx, req.Lease, copies)
 	all := j.runs()
 	for _, r := range recorded {
 		if r.Outcome == runs.Completed {

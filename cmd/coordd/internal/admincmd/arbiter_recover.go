@@ -203,19 +203,23 @@ func (o *recoverOptions) apply(cmd *cobra.Command, r registers.Recovery, confirm
 func checkRecoveryName(ctx context.Context, r registers.Recovery, id leases.ID) error {
 	ctx, cancel := context.WithTimeout(ctx, registerTimeout)
 	defer cancel()
+	probe := registers.Recovery{Store: r.Store, Name: r.Name}
+	_, err := probe.Plan(ctx, time.Now())
+	hasRecord := !errors.Is(err, registers.ErrNoRecord)
 	other, readErr := registers.OtherName(ctx, r.Store, id, r.Name)
-	if other != "" {
-		return cli.Usagef("cluster %v has the name %q, and a recovery as %q would split it; correct --name and any "+
-			"member's --arbiter-name, or if %[2]q is the wrong one, stop its members and delete %[2]s/root and "+
-			"%[2]s/backup", id, other, r.Name)
+	switch {
+	case other != "" && hasRecord:
+		return cli.Usagef("cluster %v has two names, %q and %q; stop the members with the wrong one, and delete its "+
+			"items NAME/root and NAME/backup", id, other, r.Name)
+	case other != "":
+		return cli.Usagef("cluster %v has the name %q, and a recovery as %q would split it; correct --name, "+
+			"and any member's --arbiter-name", id, other, r.Name)
+	case hasRecord:
+		return err
 	}
 	known, _ := arbiter.KnownNames(ctx, r.Store)
 	if len(known) == 0 || slices.Contains(known, r.Name) || !r.Known.Cluster.IsZero() && readErr == nil {
 		return nil
-	}
-	probe := registers.Recovery{Store: r.Store, Name: r.Name}
-	if _, err := probe.Plan(ctx, time.Now()); !errors.Is(err, registers.ErrNoRecord) {
-		return err // the name has a cluster
 	}
 	allow := "if the name is certainly right, run coordd arbiter init --allow-cluster " + r.Name +
 		" first; a wrong one starts a second cluster, which repeats jobs"

@@ -343,7 +343,7 @@ func TestRecoveryUnderAnotherNameDoesNotSplitACluster(t *testing.T) {
 	r.write("biling/backup", reg.Data)
 	recovery := registers.Recovery{Store: r.store, Name: "biling"}
 	err = new(recoverOptions).apply(cmd, recovery, func(*cobra.Command) error { return asked })
-	if !strings.Contains(err.Error(), "delete billing/root") {
+	if !strings.Contains(err.Error(), "has two names") {
 		t.Errorf("with the ID under both names: got %v, want a refusal with a remedy", err)
 	}
 }
