@@ -239,4 +239,4 @@ func (s *Store) update(
 
 // finishBytes is the most that a result adds to a record. A start reserves it, so that there is always
 // room to record the completion.
-const finishBytes = len(`,"f":1234567890123,"e":255`)
+const finishBytes = len(`,"f":1234567890123,"e":74`) + len(runs.Completed) - len(runs.Started)

@@ -463,23 +463,15 @@ func TestUnsavedRunsAreFoundWithoutTheSummary(t *testing.T) {
 	want("with a deleted record", "a2:a ")
 }
 
-func TestNameOfACheckpointNeverOverfillsABucket(t *testing.T) {
-	b, now := bucket{}, time.Now()
-	var keys []string
-	for key := "0"; b.set(key, runs.Run{Key: key, Outcome: runs.Started, Attempt: 1}, now, time.Hour); {
-		keys = append(keys, key)
-		key = fmt.Sprint(len(keys))
-	}
-	b.set(fmt.Sprint(len(keys)), runs.Run{}, now, time.Hour) // it did not fit
-	for _, key := range keys {
-		r := b.get(key)
-		r.Outcome, r.FinishedAt, r.ExitCode, r.Checkpoint = runs.Completed, now, runs.ExitUnsaved, strings.Repeat(
-			"c",
-			128,
-		)
-		if b.set(key, r, now, time.Hour); len(encode(b)) > arbiter.MaxData {
-			t.Fatalf("the result of key %s does not fit", key)
-		}
+func TestUnsavedResultFitsTheRoomThatItsStartReserved(t *testing.T) {
+	now := time.Now()
+	r := runs.Run{Key: "key", Outcome: runs.Started, Attempt: 1, StartedAt: now}
+	b := bucket{Records: []record{recordOf(r)}}
+	b.set(r.Key, r, now, time.Hour)
+	b.Lease = strings.Repeat("x", arbiter.MaxData-len(encode(b))-finishBytes) // it stands for the other records
+	r.Outcome, r.FinishedAt, r.ExitCode, r.Checkpoint = runs.Completed, now, runs.ExitUnsaved, "dir"
+	if b.set(r.Key, r, now, time.Hour); len(encode(b)) > arbiter.MaxData || !b.get(r.Key).Unsaved() {
+		t.Errorf("got %v in %d bytes, want an unsaved run in %d", b.get(r.Key), len(encode(b)), arbiter.MaxData)
 	}
 }
 
