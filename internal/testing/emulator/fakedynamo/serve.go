@@ -62,6 +62,8 @@ func (t *Table) call(operation string, body io.Reader) (any, *apiError) {
 		return t.getItem(in)
 	case "PutItem":
 		return t.putItem(in)
+	case "Scan":
+		return t.scanKeys(in)
 	case "DescribeTable":
 		return t.describe(), nil
 	case "DescribeTimeToLive":
@@ -76,6 +78,7 @@ type input struct {
 	Key, Item                           Item
 	ConsistentRead                      bool
 	ConditionExpression                 string
+	ProjectionExpression                string
 	ExpressionAttributeNames            map[string]string
 	ExpressionAttributeValues           map[string]Value
 	ReturnValuesOnConditionCheckFailure string
@@ -96,6 +99,18 @@ func (t *Table) getItem(in input) (any, *apiError) {
 		return object{}, nil
 	}
 	return object{"Item": item}, nil
+}
+
+// scanKeys returns all keys in one page.
+func (t *Table) scanKeys(in input) (any, *apiError) {
+	if !in.ConsistentRead || in.ProjectionExpression != Key {
+		return nil, invalid("Scan needs ConsistentRead, and must project only %s", Key)
+	}
+	items := []Item{}
+	for _, key := range t.Keys() {
+		items = append(items, Item{Key: {"S": key}})
+	}
+	return object{"Items": items}, nil
 }
 
 // putItem rejects unconditional writes, which could overwrite another node's write.

@@ -33,7 +33,7 @@ func open(t *testing.T, table *Table, name string) *dynamodb.Store {
 
 func TestConformance(t *testing.T) {
 	arbitertest.Run(t, func(t *testing.T) arbiter.Store {
-		return struct{ arbiter.Store }{open(t, New("coordd"), "coordd")} // the fake has no Scan
+		return open(t, New("coordd"), "coordd")
 	})
 }
 
