@@ -162,6 +162,11 @@ func TestArbiterRecover(t *testing.T) {
 	}
 	run(0, "1031", append(known, "--yes")...)
 
+	run(cli.ExitUsage, `only ["coordd"]`, append(known, "--name", "warned", "--yes")...)
+	allow := []string{"arbiter", "init", "--endpoint", at.endpoint, "--allow-cluster", "warned,long"}
+	if got := command(t, allow...); got.code != 0 {
+		t.Fatalf("got %+v, want two more names", got)
+	}
 	run(0, "creates two clusters", "--name", "warned", "--last-epoch", "7", "--members", "n1", "--shards", "2", "--yes")
 	for _, text := range []string{"accepted:", "nothing to accept"} {
 		if got := command(t, "arbiter", "accept-lost-runs", "--yes", "--endpoint", at.endpoint); got.code != 0 ||
