@@ -9,12 +9,11 @@
 package coorddv1
 
 import (
+	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
+	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
-
-	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
-	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 )
 
 const (
@@ -1230,31 +1229,28 @@ func file_coordd_v1_runs_proto_rawDescGZIP() []byte {
 	return file_coordd_v1_runs_proto_rawDescData
 }
 
-var (
-	file_coordd_v1_runs_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-	file_coordd_v1_runs_proto_msgTypes  = make([]protoimpl.MessageInfo, 16)
-	file_coordd_v1_runs_proto_goTypes   = []any{
-		RunOutcome(0),               // 0: coordd.v1.RunOutcome
-		(*Run)(nil),                 // 1: coordd.v1.Run
-		(*Job)(nil),                 // 2: coordd.v1.Job
-		(*StartRunRequest)(nil),     // 3: coordd.v1.StartRunRequest
-		(*StartRunResponse)(nil),    // 4: coordd.v1.StartRunResponse
-		(*FinishRunRequest)(nil),    // 5: coordd.v1.FinishRunRequest
-		(*FinishRunResponse)(nil),   // 6: coordd.v1.FinishRunResponse
-		(*ListRunsRequest)(nil),     // 7: coordd.v1.ListRunsRequest
-		(*ListRunsResponse)(nil),    // 8: coordd.v1.ListRunsResponse
-		(*ClearRunRequest)(nil),     // 9: coordd.v1.ClearRunRequest
-		(*ClearRunResponse)(nil),    // 10: coordd.v1.ClearRunResponse
-		(*ScheduleJobRequest)(nil),  // 11: coordd.v1.ScheduleJobRequest
-		(*ScheduleJobResponse)(nil), // 12: coordd.v1.ScheduleJobResponse
-		(*ListJobsRequest)(nil),     // 13: coordd.v1.ListJobsRequest
-		(*ListJobsResponse)(nil),    // 14: coordd.v1.ListJobsResponse
-		(*RemoveJobRequest)(nil),    // 15: coordd.v1.RemoveJobRequest
-		(*RemoveJobResponse)(nil),   // 16: coordd.v1.RemoveJobResponse
-		(*Owner)(nil),               // 17: coordd.v1.Owner
-	}
-)
-
+var file_coordd_v1_runs_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_coordd_v1_runs_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_coordd_v1_runs_proto_goTypes = []any{
+	(RunOutcome)(0),             // 0: coordd.v1.RunOutcome
+	(*Run)(nil),                 // 1: coordd.v1.Run
+	(*Job)(nil),                 // 2: coordd.v1.Job
+	(*StartRunRequest)(nil),     // 3: coordd.v1.StartRunRequest
+	(*StartRunResponse)(nil),    // 4: coordd.v1.StartRunResponse
+	(*FinishRunRequest)(nil),    // 5: coordd.v1.FinishRunRequest
+	(*FinishRunResponse)(nil),   // 6: coordd.v1.FinishRunResponse
+	(*ListRunsRequest)(nil),     // 7: coordd.v1.ListRunsRequest
+	(*ListRunsResponse)(nil),    // 8: coordd.v1.ListRunsResponse
+	(*ClearRunRequest)(nil),     // 9: coordd.v1.ClearRunRequest
+	(*ClearRunResponse)(nil),    // 10: coordd.v1.ClearRunResponse
+	(*ScheduleJobRequest)(nil),  // 11: coordd.v1.ScheduleJobRequest
+	(*ScheduleJobResponse)(nil), // 12: coordd.v1.ScheduleJobResponse
+	(*ListJobsRequest)(nil),     // 13: coordd.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),    // 14: coordd.v1.ListJobsResponse
+	(*RemoveJobRequest)(nil),    // 15: coordd.v1.RemoveJobRequest
+	(*RemoveJobResponse)(nil),   // 16: coordd.v1.RemoveJobResponse
+	(*Owner)(nil),               // 17: coordd.v1.Owner
+}
 var file_coordd_v1_runs_proto_depIdxs = []int32{
 	0,  // 0: coordd.v1.Run.outcome:type_name -> coordd.v1.RunOutcome
 	17, // 1: coordd.v1.Run.owner:type_name -> coordd.v1.Owner
