@@ -239,13 +239,8 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 	} else if result.ExitCode != 0 && result.ExitCode != runs.ExitUnsaved {
 		return runs.Run{}, leases.Invalidf("exit_code", result.ExitCode, "0 or %d, unless the attempt failed",
 			runs.ExitUnsaved)
-	} else if len(result.Checkpoint) > checkpoints.MaxName {
-		return runs.Run{}, leases.Invalidf(
-			"checkpoint",
-			len(result.Checkpoint),
-			"at most %d bytes",
-			checkpoints.MaxName,
-		)
+	} else if n := len(result.Checkpoint); n > checkpoints.MaxName {
+		return runs.Run{}, leases.Invalidf("checkpoint", n, "at most %d bytes", checkpoints.MaxName)
 	}
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()

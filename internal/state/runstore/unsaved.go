@@ -34,7 +34,7 @@ func (s *Store) markUnsaved(ctx context.Context, lease string, r runs.Run) error
 }
 
 // repairEarlier finishes the writes of an earlier key whose holder died after the record of its result. Once h has
-// started, the summary would show that run as interrupted for good, or drop it without an entry in the mark.
+// started, the summary would permanently show that run as interrupted, or drop it without an entry in the mark.
 func (s *Store) repairEarlier(ctx context.Context, h runs.Holder, j *job, mark jobMark) {
 	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
 	defer cancel()

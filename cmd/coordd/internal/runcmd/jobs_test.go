@@ -12,13 +12,8 @@ func TestRowOfAFailingJobShowsTheFailure(t *testing.T) {
 		{Key: "today", Outcome: runs.Completed, Attempt: 1, Token: 1},
 		{Key: "backfill", Outcome: runs.Failed, Attempt: 1, Token: 2, ExitCode: 3},
 	}}
-	if got := strings.Join(
-		jobRow(jobView{Job: j}),
-		"|",
-	); !strings.Contains(
-		got,
-		"|FAILING|-|backfill|failed (exit 3)|",
-	) {
+	got := strings.Join(jobRow(jobView{Job: j}), "|")
+	if !strings.Contains(got, "|FAILING|-|backfill|failed (exit 3)|") {
 		t.Errorf("got %q, want the failed backfill", got)
 	}
 }
