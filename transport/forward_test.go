@@ -158,3 +158,24 @@ func TestDisconnectAffectsOneAddress(t *testing.T) {
 		}
 	})
 }
+
+// The client avoids the member of its last session, so every search starts at the one that rejects it.
+func TestSearchPassesAMemberThatRejectsTheToken(t *testing.T) {
+	for _, first := range []string{"n1:7420", "lb:7420"} {
+		bubble.Test(t, func(t *testing.T) {
+			f, leader := memnet.New(1), &backend{}
+			reject := func(context.Context) error { return leases.ErrUnauthenticated }
+			defer serveOn(t, f.Host("n1"), &backend{open: reject})()
+			defer serveOn(t, f.Host("lb"), follower("n1:7420"), func(cfg *server.Config) { cfg.Cluster = leader })()
+			c := dial(t, transport.DialConfig{Addrs: []string{first, "n1:7420", "lb:7420"}, Network: f.Host("client")})
+			defer c.Close()
+			for i := range 3 {
+				s, err := c.Open(timeout(t, time.Second), leases.NewID(), "", nil)
+				if err != nil {
+					t.Fatalf("%s first, session %d: %v", first, i, err)
+				}
+				s.Close()
+			}
+		})
+	}
+}

@@ -366,14 +366,14 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 		if errors.Is(err, leases.ErrDenied) && c.hasOldName(l) {
 			err, redial = errs.Errorf(leases.ErrUnavailable, "%v", err), true
 		}
+		if errors.Is(err, leases.ErrUnauthenticated) && c.reached.Load() {
+			// A token has worked. The next may just be late, or only this member's issuers may be wrong.
+			err = errs.Errorf(leases.ErrUnavailable, "%v", err)
+		}
 		c.releaseLink(l, redial)
 		f := failure{addr: addr, err: err, responded: connected && !contextDone(try)}
 		f.timedOut = skip > 0 || contextDone(try) && errors.Is(err, leases.ErrUnavailable) && l.lastErr.Load() == nil
 		done()
-		if errors.Is(err, leases.ErrUnauthenticated) && c.reached.Load() {
-			// a token has worked, and the next may just be late
-			return "", errs.Errorf(leases.ErrUnavailable, "%v", err)
-		}
 		if err == nil || leases.IsClientLimit(err) { // asking other members would cost handshakes
 			return addr, err
 		}
