@@ -28,6 +28,8 @@ type jobMark struct {
 	ClearedAfter int64  `json:"cleared_after,omitempty"`
 	// Unsaved has the latest run that did not save each checkpoint. If an older member drops it, the summary remains.
 	Unsaved []record `json:"unsaved,omitempty"`
+	// UnsavedDropped is when that list was last too long or damaged, in Unix milliseconds.
+	UnsavedDropped int64 `json:"unsaved_dropped,omitempty"`
 }
 
 // storedMark is a jobMark as it was read.
@@ -59,7 +61,9 @@ func (s *Store) loadMark(ctx context.Context, lease string) (storedMark, error) 
 	for {
 		r, err := s.read(ctx, s.markKey(lease))
 		m := storedMark{register: r}
-		_ = json.Unmarshal(r.Data, &m.jobMark)
+		if _ = json.Unmarshal(r.Data, &m.jobMark); r.damaged {
+			m.UnsavedDropped = s.now().UnixMilli()
+		}
 		if err != nil || !r.rolledBack() {
 			return m, err
 		}

@@ -270,11 +270,11 @@ func (s *Store) writeShard(ctx context.Context, index int, changes []*jobChange)
 	}
 }
 
-// summarize adds a run to its job's summary, and to its mark if it left its state unsaved.
-func (s *Store) summarize(ctx context.Context, lease string, r runs.Run) error {
+// summarize calls add to put r into its job's summary. It also puts r into the mark if it left its state unsaved.
+func (s *Store) summarize(ctx context.Context, lease string, r runs.Run, add func(*job, runs.Run)) error {
 	var mark errgroup.Group // slow stores leave a result little time
 	mark.Go(func() error { return s.markUnsaved(ctx, lease, r) })
-	_, err := s.changeJob(ctx, lease, func(j *job) { j.add(r) })
+	_, err := s.changeJob(ctx, lease, func(j *job) { add(j, r) })
 	return cmp.Or(err, mark.Wait())
 }
 
@@ -434,11 +434,10 @@ func (s *Store) checkRunning(ctx context.Context, lease string, j *job) {
 	if err != nil {
 		return
 	}
-	_ = s.markUnsaved(ctx, lease, r)
 	j.add(ended(r))
-	_, _ = s.changeJob(ctx, lease, func(j *job) {
+	_ = s.summarize(ctx, lease, ended(r), func(j *job, r runs.Run) {
 		if j.listed() { // otherwise the job was just removed
-			j.add(ended(r))
+			j.add(r)
 		}
 	})
 }

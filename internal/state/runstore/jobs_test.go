@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -76,7 +77,7 @@ func TestUnsavedStateShowsUntilItIsSaved(t *testing.T) {
 	}
 	finish(0, "last, 0 completed")
 	finish(runs.ExitUnsaved, "last, 0 completed") // a delayed copy of the first request
-	if err := f.summarize(ctx, h.Name, unsaved); err != nil || f.summary(t) != "last, 0 completed" {
+	if err := f.summarize(ctx, h.Name, unsaved, (*job).add); err != nil || f.summary(t) != "last, 0 completed" {
 		t.Errorf("after a delayed summary: got %q, %v", f.summary(t), err)
 	}
 }
@@ -463,6 +464,50 @@ func TestUnsavedRunsAreFoundWithoutTheSummary(t *testing.T) {
 	want("with a deleted record", "a2:a ")
 }
 
+// damagedKey is a store in which one register fails its checksum.
+type damagedKey struct {
+	arbiter.Store
+	key string
+}
+
+func (s damagedKey) Load(ctx context.Context, key string) (arbiter.Register, error) {
+	reg, err := s.Store.Load(ctx, key)
+	if key == s.key {
+		return arbiter.Register{}, &arbiter.DamagedError{Key: key, Version: reg.Version}
+	}
+	return reg, err
+}
+
+func TestUnsavedRunsAreFoundAfterTheMarkDropsThem(t *testing.T) {
+	for _, damaged := range []bool{false, true} {
+		f, ctx, want := newFixture(), t.Context(), maxUnsaved+1
+		if damaged {
+			want = 1
+		}
+		for i := range want {
+			f.finishUnlisted(t, fmt.Sprint(i), runs.Result{ExitCode: runs.ExitUnsaved, Checkpoint: fmt.Sprint(i)})
+		}
+		for i := range runs.MaxRecent + 1 {
+			f.complete(t, fmt.Sprint("later", i))
+		}
+		if damaged {
+			intact := f.cfg.Arbiter
+			f.cfg.Arbiter = func() (arbiter.Store, error) { return damagedKey{f.memory, f.markKey("job")}, nil }
+			f.schedule(t, "@daily") // it rewrites the mark
+			f.cfg.Arbiter = intact
+		}
+		recent := runs.ListRequest{Lease: "job", Key: runs.NoKey, Limit: runs.MaxPage, Recent: true}
+		page, err := f.List(ctx, recent)
+		if got := slices.DeleteFunc(page.Runs, func(r runs.Run) bool { return !r.Unsaved() }); len(got) != want {
+			t.Errorf("damaged: %v: got %v, %v, want %d unsaved runs", damaged, got, err, want)
+		}
+		f.now = f.now.Add(runs.DefaultRetention)
+		if f.failKey(f.bucketKey("job", bucketOf("0"))); second(f.List(ctx, recent)) != nil {
+			t.Errorf("damaged: %v: the list reads all records after they have expired", damaged)
+		}
+	}
+}
+
 func TestUnsavedResultFitsTheRoomThatItsStartReserved(t *testing.T) {
 	now := time.Now()
 	r := runs.Run{Key: "key", Outcome: runs.Started, Attempt: 1, StartedAt: now}
@@ -549,7 +594,7 @@ func TestAThousandJobsAreDueAtOnce(t *testing.T) {
 				run := runs.Run{
 					Key: "k", Outcome: runs.Completed, Token: 1, Attempt: 1, StartedAt: f.now, FinishedAt: f.now,
 				}
-				if err := members[i%4].summarize(ctx, fmt.Sprint("job", i), run); err != nil {
+				if err := members[i%4].summarize(ctx, fmt.Sprint("job", i), run, (*job).add); err != nil {
 					t.Error(err)
 				}
 			})
@@ -685,10 +730,10 @@ func TestRuleCannotFillTheListOrEvictOthers(t *testing.T) {
 		return fmt.Sprint(prefix, n)
 	}
 	daily, _ := runs.ParseSchedule("@daily")
-	f.summarize(ctx, next("other/"), runs.Run{Key: "k", Outcome: runs.Completed, Token: 1})
+	f.summarize(ctx, next("other/"), runs.Run{Key: "k", Outcome: runs.Completed, Token: 1}, (*job).add)
 	refused := 0
 	for range maxShardJobs {
-		f.summarize(ctx, next("tenant/"), runs.Run{Key: "k", Outcome: runs.Completed, Token: 2})
+		f.summarize(ctx, next("tenant/"), runs.Run{Key: "k", Outcome: runs.Completed, Token: 2}, (*job).add)
 		if _, err := f.SetSchedule(ctx, next("tenant/"), daily); errors.Is(err, leases.ErrExhausted) {
 			refused++
 		}

@@ -17,6 +17,14 @@ import (
 
 const acceptAdvice = "stop any retries of completed keys, then run coordd arbiter accept-lost-runs"
 
+// lossRisk says what a loss of records means for a run with the given key.
+func lossRisk(key string) string {
+	if key == runs.NoKey {
+		return "the checkpoint may lack a key's work"
+	}
+	return fmt.Sprintf("key %q may already be completed", key)
+}
+
 // checkLoss fails if a missing or unfinished record does not prove that key is not completed (O5). It reports
 // whether there was a recovery.
 func (s *Store) checkLoss(ctx context.Context, key string) (recovered bool, _ error) {
@@ -33,8 +41,7 @@ func (s *Store) checkLoss(ctx context.Context, key string) (recovered bool, _ er
 		return false, unreachable(err)
 	case pending:
 		return false, errs.Errorf(runs.ErrRecordsLost,
-			"%v in a recovery of the arbiter, so key %q may already be completed; "+acceptAdvice,
-			runs.ErrRecordsLost, key)
+			"%v in a recovery of the arbiter, so %s; "+acceptAdvice, runs.ErrRecordsLost, lossRisk(key))
 	}
 	return epoch != 0, nil
 }
@@ -148,7 +155,7 @@ func createMark(ctx context.Context, store arbiter.Store, key string) (created b
 
 // forOperator returns a Store for a command that uses the arbiter directly. It has no leases or floors.
 func forOperator(store arbiter.Store, cluster string) *Store {
-	return New(Config{Arbiter: func() (arbiter.Store, error) { return store, nil }, Cluster: cluster})
+	return New(Config{Arbiter: func() (arbiter.Store, error) { return store, nil }, Cluster: cluster, Now: time.Now})
 }
 
 // AcceptJobLoss replaces the deleted and damaged buckets of a lease with empty ones and accepts a rollback,

@@ -3,7 +3,6 @@ package runstore
 import (
 	"context"
 	"errors"
-	"fmt"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
@@ -120,11 +119,7 @@ func (s *Store) checkRollback(ctx context.Context, h runs.Holder, m storedMark) 
 	if err != nil && ctx.Err() == nil {
 		return err
 	}
-	risk := fmt.Sprintf("key %q may already be completed", h.Key)
-	if h.Key == runs.NoKey {
-		risk = "the checkpoint may lack a key's work"
-	}
 	return errs.Errorf(runs.ErrRecordsLost,
 		"%v when the arbiter was restored or its items were deleted, so %s; "+acceptAdvice+" %q",
-		runs.ErrRecordsLost, risk, h.Name)
+		runs.ErrRecordsLost, lossRisk(h.Key), h.Name)
 }

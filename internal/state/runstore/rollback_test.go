@@ -103,6 +103,19 @@ func TestRestoreNoticesARollbackOfAnUnsavedRun(t *testing.T) {
 	}
 }
 
+func TestRestoreWaitsUntilARecoveryIsAccepted(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	f.cfg.LostIn = func(context.Context) (uint32, error) { return 1025, nil }
+	req := runs.ListRequest{Lease: "job", Key: runs.NoKey, Limit: 1, Recent: true}
+	if _, err := f.List(ctx, req); !errors.Is(err, runs.ErrRecordsLost) {
+		t.Errorf("got %v, want %v", err, runs.ErrRecordsLost)
+	}
+	AcceptLoss(ctx, f.memory, "c", 1025, f.now)
+	if _, err := f.List(ctx, req); err != nil {
+		t.Error(err)
+	}
+}
+
 // The two keys are in different buckets, so only the summary or the mark can lead to the lost record.
 func TestRollbackDoesNotRepeatWorkUnderAScheduledKey(t *testing.T) {
 	for _, ranBefore := range []bool{false, true} {

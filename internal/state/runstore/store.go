@@ -208,11 +208,10 @@ func (s *Store) listStart(ctx context.Context, lease string, r runs.Run, marked 
 			return err
 		}
 	}
-	_, err = s.changeJob(ctx, lease, func(j *job) {
+	return s.summarize(ctx, lease, r, func(j *job, r runs.Run) {
 		j.Whole = j.Whole || first && len(j.Recent) == 0
 		j.add(r)
 	})
-	return cmp.Or(err, s.markUnsaved(ctx, lease, r))
 }
 
 // ended returns r as it is once its holder has lost the lease.
@@ -273,7 +272,7 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 		ctx, cancel = context.WithTimeout(ctx, callTimeout)
 		defer cancel()
 	}
-	if err := s.summarize(ctx, h.Name, r); patient && errors.Is(err, leases.ErrUnavailable) {
+	if err := s.summarize(ctx, h.Name, r, (*job).add); patient && errors.Is(err, leases.ErrUnavailable) {
 		return r, unknownOutcome("the result is recorded, but the list of jobs is not updated yet", err)
 	}
 	return r, nil
@@ -391,11 +390,7 @@ func (s *Store) loadRuns(ctx context.Context, req runs.ListRequest) (found []run
 	if req.Key != "" {
 		return s.loadKey(ctx, req)
 	}
-	if err := s.enterList(ctx, s.runLists, arbiterqueue.Normal); err != nil {
-		return nil, err
-	}
-	found, err = s.loadAll(ctx, req.Lease)
-	if s.runLists.Leave(); err != nil {
+	if found, err = s.listAll(ctx, req.Lease, arbiterqueue.Normal); err != nil {
 		return nil, err
 	}
 	return s.addMissed(ctx, req, found)
@@ -422,6 +417,15 @@ func (s *Store) loadKey(ctx context.Context, req runs.ListRequest) (found []runs
 
 // cursor returns a string that sorts as r does.
 func cursor(r runs.Run) string { return fmt.Sprintf("%015d/%s", r.StartedAt.UnixMilli(), r.Key) }
+
+// listAll is loadAll after a wait for a place in runLists.
+func (s *Store) listAll(ctx context.Context, lease string, rank arbiterqueue.Rank) ([]runs.Run, error) {
+	if err := s.enterList(ctx, s.runLists, rank); err != nil {
+		return nil, err
+	}
+	defer s.runLists.Leave()
+	return s.loadAll(ctx, lease)
+}
 
 // loadAll reads all of a job's records. The caller must have a place in runLists.
 func (s *Store) loadAll(ctx context.Context, lease string) (all []runs.Run, err error) {

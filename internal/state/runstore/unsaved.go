@@ -1,16 +1,21 @@
 package runstore
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
+	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
 
 // A run that restores a checkpoint must find any key that completed without saving it. The summary may be trimmed,
 // evicted or damaged, so the job's mark lists those keys too. Their records decide whether they are still unsaved.
+// If the mark has dropped a key, a restore reads all records until that one has expired.
 
 const (
 	// maxUnsaved limits the checkpoints in that list. Each costs a read before a restore.
@@ -28,7 +33,10 @@ func (s *Store) markUnsaved(ctx context.Context, lease string, r runs.Run) error
 	return s.changeMark(ctx, lease, func(m *jobMark) {
 		if i := slices.IndexFunc(m.Unsaved, same); i < 0 || m.Unsaved[i].Token <= uint64(r.Token) {
 			others := slices.DeleteFunc(slices.Clone(m.Unsaved), same)
-			m.Unsaved = append(others[max(len(others)+1-maxUnsaved, 0):], recordOf(r))
+			if len(others) >= maxUnsaved {
+				others, m.UnsavedDropped = others[1:], s.now().UnixMilli()
+			}
+			m.Unsaved = append(others, recordOf(r))
 		}
 	})
 }
@@ -41,7 +49,7 @@ func (s *Store) repairEarlier(ctx context.Context, h runs.Holder, j *job, mark j
 	if last := j.latestAttempt(); last.Attempt > 0 && last.Finished == 0 && last.Key != h.Key &&
 		last.Token < uint64(h.Token) {
 		if r, _ := s.reload(ctx, h.Name, last.run()); !r.FinishedAt.IsZero() {
-			_ = s.summarize(ctx, h.Name, r)
+			_ = s.summarize(ctx, h.Name, r, (*job).add)
 		}
 	}
 	r := j.unsaved()
@@ -51,23 +59,32 @@ func (s *Store) repairEarlier(ctx context.Context, h runs.Holder, j *job, mark j
 }
 
 // loadRecent returns a job's latest runs, and those that left their state unsaved. If the caller may restore a
-// checkpoint, it fails after a rollback of the records.
+// checkpoint, it fails until a loss of the records is accepted.
 func (s *Store) loadRecent(ctx context.Context, req runs.ListRequest, mayRestore bool) ([]runs.Run, error) {
 	j, mark, err := s.loadJob(ctx, req.Lease)
 	if err != nil {
 		return nil, err
 	}
+	var loss errgroup.Group // it follows a read, as in Start, but need not delay the others
+	if mayRestore {
+		loss.Go(func() error { _, err := s.checkLoss(ctx, req.Key); return err })
+	}
 	// A holder may have died between the record of its result and the other two writes.
 	isSettled := func(r record) bool { return r.Finished != 0 || r.Key == req.Key }
 	copies := append(slices.DeleteFunc(slices.Clone(j.Recent), isSettled), mark.Unsaved...)
 	recorded, err := s.loadRecords(ctx, req.Lease, copies)
+	if err == nil && mayRestore && s.now().Sub(toTime(mark.UnsavedDropped)) < s.cfg.Retention {
+		var more []runs.Run
+		more, err = s.listAll(ctx, req.Lease, arbiterqueue.Urgent)
+		recorded = append(recorded, slices.DeleteFunc(more, func(r runs.Run) bool { return !r.Unsaved() })...)
+	}
 	all := j.runs()
 	for _, r := range recorded {
 		if r.Outcome == runs.Completed {
 			all = append(slices.DeleteFunc(all, func(old runs.Run) bool { return old.Key == r.Key }), r)
 		}
 	}
-	if err != nil || !mayRestore {
+	if err := cmp.Or(loss.Wait(), err); err != nil || !mayRestore {
 		return all, err
 	}
 	if slices.ContainsFunc(mark.Unsaved, func(r record) bool { return !hasCompleted(recorded, r.Key) }) {
