@@ -193,7 +193,8 @@ func (a *authorityDriver) notRaftError() error {
 
 func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthorityStatus {
 	s := &AuthorityStatus{
-		ShardUsage: shardUsage, RunsBlocked: a.runsBlocked.Load(), Err: cmp.Or(a.err(), a.store.Err()),
+		Name: a.cfg.ArbiterName, ShardUsage: shardUsage, RunsBlocked: a.runsBlocked.Load(),
+		Err: cmp.Or(a.err(), a.store.Err()),
 	}
 	a.view(func(m *authority.Machine, now clock.Instant) {
 		root, version, _ := m.Root()

@@ -78,12 +78,19 @@ func TestJobSurvivesRecoveryOfDeletedTable(t *testing.T) {
 		Rewrite: func(r *httputil.ProxyRequest) { r.SetURL(target.Load()) }, ErrorLog: log.New(io.Discard, "", 0),
 	})
 	t.Cleanup(proxy.Close)
-	_, addr := startWithArbiter(t, table{proxy.URL})
-	eventually(t, 20*time.Second, "leases are granted", func() bool { _, ok := clusterStatus(t, addr); return ok })
+	names := []string{"coordd", "neighbour"} // the command names only the first
+	command(t, "arbiter", "init", "--endpoint", at.endpoint, "--allow-cluster", strings.Join(names, ","))
 	ended := filepath.Join(t.TempDir(), "ended")
-	job := launch(t, "run", "nightly", "--addr", addr,
-		"--", "sh", "-c", `echo started; while ! [ -e "$0" ]; do sleep 0.1; done`, ended)
-	job.waitOutput("started", 20*time.Second)
+	var addr string
+	var jobs []*process
+	for _, name := range names {
+		_, addr = startWithArbiter(t, table{proxy.URL}, "--arbiter-name", name)
+		eventually(t, 20*time.Second, "leases are granted", func() bool { _, ok := clusterStatus(t, addr); return ok })
+		job := launch(t, "run", "nightly", "--addr", addr,
+			"--", "sh", "-c", `echo started; while ! [ -e "$0" ]; do sleep 0.1; done`, ended)
+		job.waitOutput("started", 20*time.Second)
+		jobs = append(jobs, job)
+	}
 
 	forward(local)
 	eventually(t, 20*time.Second, "status reports the missing table", func() bool {
@@ -110,17 +117,22 @@ func TestJobSurvivesRecoveryOfDeletedTable(t *testing.T) {
 			t.Fatalf("%s: got %+v, want code %d and %q", step.flag, got, step.code, step.want)
 		}
 	}
-	eventually(t, 20*time.Second, "the job has reclaimed its lease", func() bool {
-		return strings.Contains(command(t, "arbiter", "show", "--leases", "--endpoint", local).stdout, "nightly")
-	})
+	for _, name := range names {
+		eventually(t, 20*time.Second, "the job of "+name+" has reclaimed its lease", func() bool {
+			shown := command(t, "arbiter", "show", "--leases", "--endpoint", local, "--arbiter-name", name)
+			return strings.Contains(shown.stdout, "nightly")
+		})
+	}
 	eventually(t, 20*time.Second, "runs list reports the loss", func() bool {
 		return strings.Contains(command(t, "runs", "list", "billing", "--addr", addr).stdout, "accept-lost-runs")
 	})
 	if err := os.WriteFile(ended, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if code := job.wait(20 * time.Second); code != 0 {
-		t.Errorf("the job exited with code %d", code)
+	for i, job := range jobs {
+		if code := job.wait(20 * time.Second); code != 0 {
+			t.Errorf("the job of %s exited with code %d", names[i], code)
+		}
 	}
 }
 

@@ -31,9 +31,13 @@ type Recovery struct {
 	Known authority.Root
 	Rules rules.Set
 
-	backup arbiter.Register
-	next   authority.Root
+	backup   arbiter.Register
+	next     authority.Root
+	recorded bool
 }
+
+// Recorded reports whether Plan found a record of the cluster.
+func (r *Recovery) Recorded() bool { return r.recorded }
 
 // Plan returns the new root register without changing anything. now is used only for the history.
 func (r *Recovery) Plan(ctx context.Context, now time.Time) (_ authority.Root, err error) {
@@ -49,10 +53,10 @@ func (r *Recovery) Plan(ctx context.Context, now time.Time) (_ authority.Root, e
 		(last.Epoch == 0 || root.Cluster == last.Cluster && root.Revision >= last.Revision) {
 		last = root
 	}
-	switch {
-	case last.Epoch == 0 && (r.Known.Epoch == 0 || len(r.Known.Candidates) == 0):
+	switch r.recorded = last.Epoch != 0; {
+	case !r.recorded && (r.Known.Epoch == 0 || len(r.Known.Candidates) == 0):
 		return r.next, ErrNoRecord
-	case last.Epoch == 0:
+	case !r.recorded:
 		if last = r.Known; last.Cluster.IsZero() {
 			last.Cluster = leases.NewID()
 		}

@@ -111,6 +111,10 @@ func (o *initOptions) allowCluster(ctx context.Context, s arbiter.Store, opts re
 	if len(o.allow) > 0 && errors.Is(checkInitialized(ctx, s), arbiter.ErrNotInitialized) {
 		return cli.Usagef("cannot allow the cluster %q, because the arbiter is not initialized", o.allow[0])
 	}
+	return o.allowNames(ctx, s, opts)
+}
+
+func (o *initOptions) allowNames(ctx context.Context, s arbiter.Store, opts replicated.Options) error {
 	for _, name := range o.allow {
 		changed, err := arbiter.AllowCluster(ctx, s, name)
 		if changed {
@@ -228,10 +232,8 @@ func (o *initOptions) initialize(
 			return err
 		}
 	}
-	for _, name := range o.allow {
-		if _, err := arbiter.AllowCluster(ctx, s, name); err != nil {
-			return err
-		}
+	if err := o.allowNames(ctx, s, opts); err != nil {
+		return err
 	}
 	_, err = arbiter.Initialize(ctx, s)
 	return err

@@ -42,14 +42,15 @@ stopped. One of them then takes over. Grants resume after a grace period of
 --max-ttl or the recorded TTL ceiling, whichever is longer.
 
 If the DynamoDB table was deleted, pass --create-table. Do not create it yourself:
-running members then stop renewing leases until the recovery ends.
+running members then stop renewing leases until the recovery ends. So the command
+also recovers every other cluster with running members in that table.
 
 If the table has no record of the cluster, stop all members and describe it with
 --last-epoch and the flags marked "no record". Never recover in a new table while
 the old one is only unreachable: when it returns, both grant the same leases.
 
-Run records may have been lost too, so run --once then starts no key until you
-run coordd arbiter accept-lost-runs.`,
+Run records may have been lost too, so run --once and --checkpoint-dir then start
+no job until you run coordd arbiter accept-lost-runs.`,
 		Example: `  coordd arbiter recover --table coordd --region eu-central-1 --check
   coordd arbiter recover --max-ttl 30s
   coordd arbiter recover --last-epoch 7 --members n1,n2,n3,n4 --yes -o json`,
@@ -127,6 +128,11 @@ func (o *recoverOptions) recreate(cmd *cobra.Command, r registers.Recovery) erro
 			errors.New(missing+", so there is no plan yet; omit --check to create it and recover"))
 	}
 	fmt.Fprintln(cmd.ErrOrStderr(), missing+". The recovery will create it.")
+	if _, err := table.Keys(ctx); err != nil && !errors.Is(err, arbiter.ErrNoStore) {
+		fmt.Fprintln(cmd.ErrOrStderr(), "Warning:", listError(err))
+	} else {
+		fmt.Fprintln(cmd.ErrOrStderr(), "It also recovers any other cluster with running members in that table.")
+	}
 	if err := o.confirm(cmd); err != nil {
 		return err
 	}
@@ -139,14 +145,16 @@ func (o *recoverOptions) recreate(cmd *cobra.Command, r registers.Recovery) erro
 		time.AfterFunc(o.lease, stop)
 	}()
 	fmt.Fprintln(cmd.ErrOrStderr(), "Creating the table, and waiting for running members to write their record.")
+	others := &otherClusters{table: table, own: r.Name, pause: o.lease / 5}
+	others.running.Go(func() { others.watch(ctx, wait) })
 	probe := registers.Recovery{Store: r.Store, Name: r.Name}
-	for found := false; !found && wait.Err() == nil; time.Sleep(o.lease / 5) { // the last pause is for slower members
+	for found := false; !found && wait.Err() == nil; time.Sleep(others.pause) { // the last one is for slower members
 		_, err := probe.Plan(wait, time.Now())
 		found = err == nil
 	}
 	err = o.apply(cmd, r, func(*cobra.Command) error { return nil })
-	if failed := created(); failed != nil {
-		return cli.Exit(cli.ExitUnavailable, failed)
+	if failed := cmp.Or(created(), others.report(cmd.ErrOrStderr())); failed != nil {
+		return cli.Exit(cli.ExitUnavailable, errors.Join(failed, err))
 	}
 	return err
 }
@@ -203,19 +211,16 @@ func (o *recoverOptions) apply(cmd *cobra.Command, r registers.Recovery, confirm
 func checkRecoveryName(ctx context.Context, r registers.Recovery, id leases.ID) error {
 	ctx, cancel := context.WithTimeout(ctx, registerTimeout)
 	defer cancel()
-	probe := registers.Recovery{Store: r.Store, Name: r.Name}
-	_, err := probe.Plan(ctx, time.Now())
-	hasRecord := !errors.Is(err, registers.ErrNoRecord)
 	other, readErr := registers.OtherName(ctx, r.Store, id, r.Name)
 	switch {
-	case other != "" && hasRecord:
+	case other != "" && r.Recorded():
 		return cli.Usagef("cluster %v has two names, %q and %q; stop the members with the wrong one, and delete its "+
 			"items NAME/root and NAME/backup", id, other, r.Name)
 	case other != "":
 		return cli.Usagef("cluster %v has the name %q, and a recovery as %q would split it; correct --name, "+
 			"and any member's --arbiter-name", id, other, r.Name)
-	case hasRecord:
-		return err
+	case r.Recorded():
+		return nil
 	}
 	known, _ := arbiter.KnownNames(ctx, r.Store)
 	if len(known) == 0 || slices.Contains(known, r.Name) || !r.Known.Cluster.IsZero() && readErr == nil {
@@ -250,7 +255,7 @@ func (v recoveryView) WriteText(w io.Writer) {
 		"new epoch", fmt.Sprint(v.NewEpoch),
 		"takeover candidates", strings.Join(v.Candidates, ", "),
 		"grace period", fmt.Sprintf("%v (%s)", time.Duration(v.GraceMS)*time.Millisecond, basis),
-		"run records", "may be lost; run --once starts no key until you run coordd arbiter accept-lost-runs")
+		"run records", "may be lost; run --once and --checkpoint-dir wait for coordd arbiter accept-lost-runs")
 }
 
 func newArbiterAcceptLostRuns() *cobra.Command {

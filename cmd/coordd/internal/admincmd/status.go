@@ -19,6 +19,7 @@ import (
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
@@ -52,7 +53,7 @@ NAME, it acts as coordd lease get.`,
 				}
 				view.cluster, view.verdict = resp.GetCluster(), health.Assess(resp.GetCluster())
 				if view.granting() && view.cluster.Authority != nil && !op.JSON() {
-					view.jobs = describeJobs(ctx, c)
+					view.jobs = describeJobs(ctx, c.Runs())
 				}
 				if mixed := cli.CheckAddrs(ctx, c); mixed != nil {
 					cause, next := errs.Split(mixed)
@@ -79,10 +80,10 @@ NAME, it acts as coordd lease get.`,
 }
 
 // describeJobs summarizes the jobs that the caller may read. It returns "" if there are none.
-func describeJobs(ctx context.Context, c *transport.Conn) string {
+func describeJobs(ctx context.Context, records runs.Backend) string {
 	ctx, cancel := cli.WithRequestTimeout(ctx)
 	defer cancel()
-	jobs, err := c.Runs().Jobs(ctx, "")
+	jobs, err := records.Jobs(ctx, "")
 	if err != nil && !errs.IsAny(err, leases.ErrDenied, leases.ErrInvalid) {
 		return "unknown, because the list is slow or cannot be read; run coordd runs list"
 	}

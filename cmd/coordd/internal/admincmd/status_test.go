@@ -2,13 +2,17 @@ package admincmd
 
 import (
 	"bytes"
+	"context"
 	"io"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/testing/golden"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -183,6 +187,22 @@ func TestDefaultStatusOutput(t *testing.T) {
 	}
 }
 
+// failingJobs is a backend whose list of jobs fails.
+type failingJobs struct {
+	runs.Backend
+	err error
+}
+
+func (b failingJobs) Jobs(context.Context, string) ([]runs.Job, error) { return nil, b.err }
+
+func TestStatusDoesNotHideJobsThatItCannotList(t *testing.T) {
+	for err, shown := range map[error]bool{leases.ErrUnavailable: true, leases.ErrDenied: false} {
+		if got := describeJobs(t.Context(), failingJobs{err: err}); strings.HasPrefix(got, "unknown") != shown {
+			t.Errorf("%v: got %q", err, got)
+		}
+	}
+}
+
 // arbiterStatus returns the status of a leader with an open window, after applying change.
 func arbiterStatus(change func(*coorddv1.ClusterStatus)) *coorddv1.StatusResponse {
 	c := &coorddv1.ClusterStatus{
@@ -196,7 +216,7 @@ func arbiterStatus(change func(*coorddv1.ClusterStatus)) *coorddv1.StatusRespons
 		Authority: &coorddv1.Authority{
 			Mode: "raft", Epoch: 7, RaftEpoch: 7, Group: "101112131415161718191a1b1c1d1e1f", Owner: "n2", OwnerTerm: 3,
 			Sequence: 4321, TakeoverCandidates: []string{"n1", "n2"}, TtlCeilingMs: 30000, LeaseMs: 10000,
-			MaxClockDrift:     0.01,
+			MaxClockDrift: 0.01, Name: "coordd",
 			WindowRemainingMs: 7200, WindowSource: "arbiter",
 			Arbiter: &coorddv1.ArbiterHealth{
 				Store: "DynamoDB table coordd in eu-central-1", Reachable: true, RoundTripUs: 4100,

@@ -25,6 +25,7 @@ func clusterFields(c *coorddv1.ClusterStatus) []string {
 	return []string{
 		"reported by", strings.TrimSuffix(c.Node+", release "+c.Version+", "+c.State, ", "),
 		"cluster", orNone(c.Cluster),
+		"arbiter name", c.Authority.GetName(),
 		"leader", leader,
 		"feature level", level,
 		"election timeout", cli.Milliseconds(c.ElectionTimeoutMs).String(),

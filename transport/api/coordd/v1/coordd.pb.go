@@ -5133,6 +5133,7 @@ type Authority struct {
 	FailbackWait       string                 `protobuf:"bytes,42,opt,name=failback_wait,json=failbackWait,proto3" json:"failback_wait,omitempty"`               // why the last attempt to fail back failed; set in fallback mode
 	FailbackNextStep   string                 `protobuf:"bytes,44,opt,name=failback_next_step,json=failbackNextStep,proto3" json:"failback_next_step,omitempty"` // what to do about failback_wait, if known
 	RunsBlocked        bool                   `protobuf:"varint,43,opt,name=runs_blocked,json=runsBlocked,proto3" json:"runs_blocked,omitempty"`                 // no key of a run starts until an operator accepts the loss of run records
+	Name               string                 `protobuf:"bytes,45,opt,name=name,proto3" json:"name,omitempty"`                                                   // the cluster's name in the arbiter
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -5333,6 +5334,13 @@ func (x *Authority) GetRunsBlocked() bool {
 		return x.RunsBlocked
 	}
 	return false
+}
+
+func (x *Authority) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
 }
 
 // ArbiterHealth describes the arbiter, or one of its stores.
@@ -6363,7 +6371,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"topicBytes\x12*\n" +
 	"\x0egossip_members\x18\v \x01(\rH\x00R\rgossipMembers\x88\x01\x01B\x11\n" +
-	"\x0f_gossip_members\"\xe7\x06\n" +
+	"\x0f_gossip_members\"\xfb\x06\n" +
 	"\tAuthority\x12\x12\n" +
 	"\x04mode\x18\x01 \x01(\tR\x04mode\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x1d\n" +
@@ -6392,7 +6400,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x10rebootstrap_wait\x18) \x01(\tR\x0frebootstrapWait\x12#\n" +
 	"\rfailback_wait\x18* \x01(\tR\ffailbackWait\x12,\n" +
 	"\x12failback_next_step\x18, \x01(\tR\x10failbackNextStep\x12!\n" +
-	"\fruns_blocked\x18+ \x01(\bR\vrunsBlocked\"\xac\x02\n" +
+	"\fruns_blocked\x18+ \x01(\bR\vrunsBlocked\x12\x12\n" +
+	"\x04name\x18- \x01(\tR\x04name\"\xac\x02\n" +
 	"\rArbiterHealth\x12\x14\n" +
 	"\x05store\x18\x01 \x01(\tR\x05store\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\"\n" +
