@@ -23,7 +23,7 @@ type admission struct {
 	failures int // since the first refusal
 	retryAt  time.Time
 	err      error  // for calls that time out before retryAt
-	addr     string // of the latest refused handshake
+	addr     string // of the latest refused handshake; see also afterClientLimit
 }
 
 // crowdRefusals tells a lasting overload from a burst, in which a backoff would only use up the timeout.
@@ -99,6 +99,22 @@ func (c *Conn) awaitAdmission(ctx context.Context, l *link) error {
 		return nil
 	}
 	return busyError(l.addr)
+}
+
+// afterClientLimit returns where the next search starts after the member at addr has reached its limit of clients.
+// That limit may be the member's own, so after 2, 4, 8 and so on refusals, one search starts elsewhere.
+func (c *Conn) afterClientLimit(addr string) (next string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	a := &c.admission
+	if n := a.recentFailures() + 1; n > 1 && n&(n-1) == 0 {
+		a.addr = addr
+		return ""
+	}
+	if a.addr == addr {
+		a.addr = ""
+	}
+	return addr
 }
 
 // recordFailedOpen extends the backoff of a client that has been refused.

@@ -124,3 +124,23 @@ func TestBackoffDelaysOnlySessionsAndIsForgotten(t *testing.T) {
 		}
 	})
 }
+
+func TestNewClientLeavesAMemberAtItsOwnLimit(t *testing.T) {
+	for _, domain := range []string{"", "@jobs"} {
+		bubble.Test(t, func(t *testing.T) {
+			f := memnet.New(1)
+			full := func(context.Context) error { return &leases.ExhaustedError{Resource: leases.QuotaClients} }
+			defer serveOn(t, f.Host("n1"), &backend{open: full})()
+			defer serveOn(t, f.Host("n2"), &backend{})()
+			c := dial(t, transport.DialConfig{
+				Addrs: []string{"n1:7420", "n2:7420"}, Network: f.Host("client"), NewClient: true,
+			})
+			defer c.Close()
+			for i, refused := range []bool{true, true, false} {
+				if _, err := c.Open(timeout(t, time.Second), leases.NewID(), domain, nil); (err != nil) != refused {
+					t.Errorf("domain %q, try %d: got %v", domain, i, err)
+				}
+			}
+		})
+	}
+}

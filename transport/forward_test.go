@@ -164,9 +164,17 @@ func TestSearchPassesAMemberThatRejectsTheToken(t *testing.T) {
 	for _, first := range []string{"n1:7420", "lb:7420"} {
 		bubble.Test(t, func(t *testing.T) {
 			f, leader := memnet.New(1), &backend{}
-			reject := func(context.Context) error { return leases.ErrUnauthenticated }
-			defer serveOn(t, f.Host("n1"), &backend{open: reject})()
-			defer serveOn(t, f.Host("lb"), follower("n1:7420"), func(cfg *server.Config) { cfg.Cluster = leader })()
+			defer serveOn(t, f.Host("n1"), &backend{
+				open: func(context.Context) error { return leases.ErrUnauthenticated },
+				watch: func(context.Context, string, leases.Position, func(leases.Batch) error) error {
+					return leases.ErrUnauthenticated
+				},
+			})()
+			lb := follower("n1:7420")
+			lb.watch = func(context.Context, string, leases.Position, func(leases.Batch) error) error {
+				return leases.ErrUnavailable
+			}
+			defer serveOn(t, f.Host("lb"), lb, func(cfg *server.Config) { cfg.Cluster = leader })()
 			c := dial(t, transport.DialConfig{Addrs: []string{first, "n1:7420", "lb:7420"}, Network: f.Host("client")})
 			defer c.Close()
 			for i := range 3 {
@@ -175,6 +183,9 @@ func TestSearchPassesAMemberThatRejectsTheToken(t *testing.T) {
 					t.Fatalf("%s first, session %d: %v", first, i, err)
 				}
 				s.Close()
+			}
+			if err := c.Watch(t.Context(), "", leases.Position{}, nil); errors.Is(err, leases.ErrInvalid) {
+				t.Errorf("got %v, want a watch that may be retried", err)
 			}
 		})
 	}

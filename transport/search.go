@@ -368,14 +368,16 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 		}
 		if errors.Is(err, leases.ErrUnauthenticated) && c.reached.Load() {
 			// A token has worked. The next may just be late, or only this member's issuers may be wrong.
-			err = errs.Errorf(leases.ErrUnavailable, "%v", err)
+			err = errs.Advise(errs.Errorf(leases.ErrUnavailable, "%v", err), "check the token and the members' issuers")
 		}
 		c.releaseLink(l, redial)
 		f := failure{addr: addr, err: err, responded: connected && !contextDone(try)}
 		f.timedOut = skip > 0 || contextDone(try) && errors.Is(err, leases.ErrUnavailable) && l.lastErr.Load() == nil
 		done()
-		if err == nil || leases.IsClientLimit(err) { // asking other members would cost handshakes
-			return addr, err
+		if err == nil {
+			return addr, nil
+		} else if leases.IsClientLimit(err) { // asking other members would cost handshakes
+			return c.afterClientLimit(addr), err
 		}
 		if connected || isAccessError(err) || !s.isSpare(addr) || len(s.failures) == 0 {
 			s.recordFailure(f)

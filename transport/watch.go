@@ -66,7 +66,7 @@ func (w *watch) find(ctx context.Context, begin func(context.Context, *link) err
 		if err == nil {
 			err = c.verifyCluster(try, l)
 		}
-		if errors.Is(err, leases.ErrMissed) || errors.Is(err, leases.ErrInvalid) {
+		if errors.Is(err, leases.ErrMissed) || isFinalForRead(err) {
 			rejected = err // keep the last rejection
 		}
 		return err

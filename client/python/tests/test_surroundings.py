@@ -125,6 +125,18 @@ def test_discovers_members(proxy: Proxy, name: str, advance: Advance) -> None:
         renews(lease, advance)
 
 
+def test_one_member_does_not_hide_the_others(proxy: Proxy, cluster: Cluster, name: str) -> None:
+    proxy.rules["acquire"] = lambda *_: error(429, "EXHAUSTED", resource=_transport.CLIENT_LIMIT)
+    with coordd.Client([proxy.url, cluster.url]).lease(name):
+        assert len(proxy.sent("acquire")) == 2
+    del proxy.rules["status"]
+    proxy.rules["acquire"] = lambda *_: error(403, "PERMISSION_DENIED")
+    client = coordd.Client(proxy.url)
+    client._transport._discover()
+    with client.lease(name):
+        pass
+
+
 def test_retries_reuse_connections_to_members(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     transport = coordd.Client(cluster.addr)._transport
     transport._discover_at = math.inf

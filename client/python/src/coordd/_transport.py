@@ -141,7 +141,7 @@ class Transport:
         Members are reconfigured one by one, so a denial is retried at the others, or max_denials times.
         """
         if patient_until is None:  # a renewal has its own retries
-            max_denials = max(max_denials, len(self._configured) - 1)
+            max_denials = max(max_denials, len(self._configured + self._discovered) - 1)
         at_standby: Request | None = None
         standby_due = now() + STANDBY_INTERVALS * resend_after if standby else math.inf
         deadline = now() + (self.timeout if timeout is None else timeout)
@@ -241,7 +241,9 @@ class Transport:
                 if request.too_busy or result.details.get("resource") == CLIENT_LIMIT:
                     limit = min(2 ** min(refusals, 5), MAX_REFUSED_BACKOFF, max((deadline - now()) / 2, 1))
                     send_at, refusals = now() + limit * random.uniform(0.5, 1), refusals + 1
-                    member = member if request.too_busy else request.member  # which needs no handshake
+                    # The same member needs no handshake, but its limit may be its own.
+                    if not request.too_busy and (refusals == 1 or refusals.bit_count() > 1):
+                        member = request.member
                     continue
                 # An older request may fail because this one replaced it. While a member is busy with
                 # one, the others are asked only once per interval.
