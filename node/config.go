@@ -330,7 +330,7 @@ func (c *Config) validateDomains(reject func(field, value, want string)) {
 }
 
 func (c *Config) setDefaults() {
-	c.ArbiterName = cmp.Or(c.ArbiterName, "coordd")
+	c.ArbiterName = cmp.Or(c.ArbiterName, authority.DefaultName)
 	c.Authority.Lease = cmp.Or(c.Authority.Lease, authority.DefaultLease)
 	c.Authority.Shards.Count = cmp.Or(c.Authority.Shards.Count, leases.DefaultShards)
 	c.Authority.Shards.Bytes = cmp.Or(c.Authority.Shards.Bytes, leases.DefaultShardBytes)

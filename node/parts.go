@@ -7,6 +7,7 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/hedge"
 	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases"
@@ -212,7 +213,7 @@ func (p *parts) newRunStore(e *env) *runstore.Store {
 	}
 	return runstore.New(runstore.Config{
 		Arbiter: registers, Cluster: e.cfg.ArbiterName, Leases: runLeases{p.router, p.lessors},
-		Retention: e.cfg.RunRetention, Now: p.timeOfDay.now,
+		Retention: e.cfg.RunRetention, Now: p.timeOfDay.now, NameFlag: authority.NameFlag(e.cfg.ArbiterName),
 		LostIn: p.driver.runsLostIn, Floors: p.floors.runScope, AwaitFloors: p.floors.await, Rule: ruleOf,
 		Quota: func(ctx context.Context, lease string) *leases.Quota { return server.CallerOf(ctx).Quota(lease) },
 	})

@@ -127,7 +127,7 @@ func (s *Store) Keys(ctx context.Context) (keys []string, _ error) {
 	for {
 		page, err := admin(ctx, s.client.Scan, in)
 		if err != nil {
-			return nil, shorten(err, remote.Rejected)
+			return nil, err
 		}
 		for _, i := range page.Items {
 			key, ok := i[keyAttribute].(*types.AttributeValueMemberS)

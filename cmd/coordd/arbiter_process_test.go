@@ -78,7 +78,7 @@ func TestJobSurvivesRecoveryOfDeletedTable(t *testing.T) {
 		Rewrite: func(r *httputil.ProxyRequest) { r.SetURL(target.Load()) }, ErrorLog: log.New(io.Discard, "", 0),
 	})
 	t.Cleanup(proxy.Close)
-	names := []string{"coordd", "neighbour"} // the command names only the first
+	names := []string{"coordd", "neighbour"}
 	command(t, "arbiter", "init", "--endpoint", at.endpoint, "--allow-cluster", strings.Join(names, ","))
 	ended := filepath.Join(t.TempDir(), "ended")
 	var addr string
@@ -86,7 +86,7 @@ func TestJobSurvivesRecoveryOfDeletedTable(t *testing.T) {
 	for _, name := range names {
 		_, addr = startWithArbiter(t, table{proxy.URL}, "--arbiter-name", name)
 		eventually(t, 20*time.Second, "leases are granted", func() bool { _, ok := clusterStatus(t, addr); return ok })
-		job := launch(t, "run", "nightly", "--addr", addr,
+		job := launch(t, "run", "nightly", "--addr", addr, "--once", "key",
 			"--", "sh", "-c", `echo started; while ! [ -e "$0" ]; do sleep 0.1; done`, ended)
 		job.waitOutput("started", 20*time.Second)
 		jobs = append(jobs, job)
@@ -110,9 +110,10 @@ func TestJobSurvivesRecoveryOfDeletedTable(t *testing.T) {
 		{"--yes=false", "canceled", cli.ExitUsage},
 		{"--yes=false", "creates two clusters", cli.ExitUsage},
 		{"--check", "does not exist", cli.ExitUnavailable},
-		{"--yes", "Done.", 0},
+		{"--yes", "recover --name neighbour at once", 0},
+		{"--yes --name neighbour", "Done.", 0},
 	} {
-		if got := command(t, append(args, step.flag)...); got.code != step.code ||
+		if got := command(t, append(args, strings.Fields(step.flag)...)...); got.code != step.code ||
 			!strings.Contains(got.stderr, step.want) {
 			t.Fatalf("%s: got %+v, want code %d and %q", step.flag, got, step.code, step.want)
 		}
@@ -126,6 +127,9 @@ func TestJobSurvivesRecoveryOfDeletedTable(t *testing.T) {
 	eventually(t, 20*time.Second, "runs list reports the loss", func() bool {
 		return strings.Contains(command(t, "runs", "list", "billing", "--addr", addr).stdout, "accept-lost-runs")
 	})
+	if got := command(t, "status", "--addr", addr); !strings.Contains(got.stdout, "accept-lost-runs --name neighbour") {
+		t.Errorf("got %+v, want a next step with the cluster's name", got)
+	}
 	if err := os.WriteFile(ended, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}

@@ -100,13 +100,31 @@ start:
 finish:
   read();
 #ifndef M_FINISHFENCE
-  if :: t != me -> goto end :: else fi;
+  if
+  :: t != me ->
+#ifdef LOSS
+     !gone; /* the member retries until it can read R */
+#endif
+#ifndef M_NORESTART
+     if
+     :: t < me && o != completed && (marked || lost) -> /* O11 */
+        atomic { if :: UNCHANGED -> outcome = started; token = me; WRITTEN :: else fi };
+        goto finish
+     :: else
+     fi;
+#endif
+#ifdef LOSS
+     CHECK(8, latest != me || done); /* otherwise the key would run again once the loss is accepted */
+#endif
+     goto end
+  :: else
+  fi;
 #endif
   atomic {
     if
     :: UNCHANGED -> outcome = failed; WRITTEN
     :: UNCHANGED ->
-       CHECK(8, latest == me || lost); /* a rollback may have removed a later start */
+       CHECK(8, latest == me || lost || marked); /* a loss may have removed a later start */
        outcome = completed; WRITTEN; done = true;
 #if ONLY == 9
        assert(me != 3 || version < 4) /* witness: a retry completes */

@@ -283,6 +283,17 @@ func (r *Root) validate() error {
 	return nil
 }
 
+// DefaultName is a cluster's default name in the arbiter.
+const DefaultName = "coordd"
+
+// NameFlag returns what a suggested coordd arbiter command needs to select a cluster, with a leading space.
+func NameFlag(name string) string {
+	if name == "" || name == DefaultName {
+		return ""
+	}
+	return " --name " + name
+}
+
 // RootKey returns the key of the root register for the named cluster.
 func RootKey(name string) string { return name + "/root" }
 

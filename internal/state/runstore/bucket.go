@@ -180,8 +180,8 @@ func (s *Store) readBucket(ctx context.Context, lease string, index int) (b buck
 			"the run records in register %s are from a later release; upgrade coordd", b.key)
 	case invalid != nil || b.Format != format || b.Lease != lease:
 		b.damaged = true
-		return b, errs.Errorf(leases.ErrUnavailable, "the run records in register %s are damaged; "+acceptAdvice+" %q",
-			b.key, lease)
+		return b, errs.Errorf(leases.ErrUnavailable, "the run records in register %s are damaged; %s",
+			b.key, s.acceptAdvice(lease))
 	}
 	return b, nil
 }

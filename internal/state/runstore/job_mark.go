@@ -28,7 +28,7 @@ type jobMark struct {
 	ClearedAfter int64  `json:"cleared_after,omitempty"`
 	// Unsaved has the latest run that did not save each checkpoint. If an older member drops it, the summary remains.
 	Unsaved []record `json:"unsaved,omitempty"`
-	// UnsavedDropped is when that list was last too long or damaged, in Unix milliseconds.
+	// UnsavedDropped is the end of the latest run that did not fit into that list, in Unix milliseconds.
 	UnsavedDropped int64 `json:"unsaved_dropped,omitempty"`
 }
 
@@ -61,9 +61,7 @@ func (s *Store) loadMark(ctx context.Context, lease string) (storedMark, error) 
 	for {
 		r, err := s.read(ctx, s.markKey(lease))
 		m := storedMark{register: r}
-		if _ = json.Unmarshal(r.Data, &m.jobMark); r.damaged {
-			m.UnsavedDropped = s.now().UnixMilli()
-		}
+		_ = json.Unmarshal(r.Data, &m.jobMark)
 		if err != nil || !r.rolledBack() {
 			return m, err
 		}

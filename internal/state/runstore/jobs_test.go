@@ -464,47 +464,22 @@ func TestUnsavedRunsAreFoundWithoutTheSummary(t *testing.T) {
 	want("with a deleted record", "a2:a ")
 }
 
-// damagedKey is a store in which one register fails its checksum.
-type damagedKey struct {
-	arbiter.Store
-	key string
-}
-
-func (s damagedKey) Load(ctx context.Context, key string) (arbiter.Register, error) {
-	reg, err := s.Store.Load(ctx, key)
-	if key == s.key {
-		return arbiter.Register{}, &arbiter.DamagedError{Key: key, Version: reg.Version}
-	}
-	return reg, err
-}
-
 func TestUnsavedRunsAreFoundAfterTheMarkDropsThem(t *testing.T) {
-	for _, damaged := range []bool{false, true} {
-		f, ctx, want := newFixture(), t.Context(), maxUnsaved+1
-		if damaged {
-			want = 1
-		}
-		for i := range want {
-			f.finishUnlisted(t, fmt.Sprint(i), runs.Result{ExitCode: runs.ExitUnsaved, Checkpoint: fmt.Sprint(i)})
-		}
-		for i := range runs.MaxRecent + 1 {
-			f.complete(t, fmt.Sprint("later", i))
-		}
-		if damaged {
-			intact := f.cfg.Arbiter
-			f.cfg.Arbiter = func() (arbiter.Store, error) { return damagedKey{f.memory, f.markKey("job")}, nil }
-			f.schedule(t, "@daily") // it rewrites the mark
-			f.cfg.Arbiter = intact
-		}
-		recent := runs.ListRequest{Lease: "job", Key: runs.NoKey, Limit: runs.MaxPage, Recent: true}
-		page, err := f.List(ctx, recent)
-		if got := slices.DeleteFunc(page.Runs, func(r runs.Run) bool { return !r.Unsaved() }); len(got) != want {
-			t.Errorf("damaged: %v: got %v, %v, want %d unsaved runs", damaged, got, err, want)
-		}
-		f.now = f.now.Add(runs.DefaultRetention)
-		if f.failKey(f.bucketKey("job", bucketOf("0"))); second(f.List(ctx, recent)) != nil {
-			t.Errorf("damaged: %v: the list reads all records after they have expired", damaged)
-		}
+	f, ctx := newFixture(), t.Context()
+	for i := range maxUnsaved + 1 {
+		f.finishUnlisted(t, fmt.Sprint(i), runs.Result{ExitCode: runs.ExitUnsaved, Checkpoint: fmt.Sprint(i)})
+	}
+	f.completeMany(t, "later")
+	f.memory.CompareAndSwap(ctx, f.bucketKey("job", bucketOf("unused")), 0,
+		arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("junk")})
+	recent := runs.ListRequest{Lease: "job", Key: runs.NoKey, Limit: runs.MaxPage, Recent: true}
+	page, err := f.List(ctx, recent)
+	if got := slices.DeleteFunc(page.Runs, func(r runs.Run) bool { return !r.Unsaved() }); len(got) != maxUnsaved+1 {
+		t.Errorf("got %d unsaved runs and %v, want %d", len(got), err, maxUnsaved+1)
+	}
+	f.now = f.now.Add(runs.DefaultRetention)
+	if f.failKey(f.bucketKey("job", bucketOf("unused"))); second(f.List(ctx, recent)) != nil {
+		t.Error("the list reads all records after they have expired")
 	}
 }
 

@@ -12,10 +12,17 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
 
-const acceptAdvice = "stop any retries of completed keys, then run coordd arbiter accept-lost-runs"
+// acceptAdvice returns the next step after a loss of one job's records, or of all if lease is empty.
+func (s *Store) acceptAdvice(lease string) string {
+	if lease != "" {
+		lease = " " + strconv.Quote(lease)
+	}
+	return "stop any retries of completed keys, then run coordd arbiter accept-lost-runs" + lease + s.cfg.NameFlag
+}
 
 // lossRisk says what a loss of records means for a run with the given key.
 func lossRisk(key string) string {
@@ -41,9 +48,48 @@ func (s *Store) checkLoss(ctx context.Context, key string) (recovered bool, _ er
 		return false, unreachable(err)
 	case pending:
 		return false, errs.Errorf(runs.ErrRecordsLost,
-			"%v in a recovery of the arbiter, so %s; "+acceptAdvice, runs.ErrRecordsLost, lossRisk(key))
+			"%v in a recovery of the arbiter, so %s; %s", runs.ErrRecordsLost, lossRisk(key), s.acceptAdvice(""))
 	}
 	return epoch != 0, nil
+}
+
+// precedes reports whether r is unfinished work from before h's attempt, or no run at all.
+func precedes(r runs.Run, h runs.Holder, attempt uint32) bool {
+	return r.Outcome != runs.Completed && (r.Token < h.Token || r.Token == h.Token && r.Attempt < attempt)
+}
+
+// restoreStart records the start of h's attempt again, if a loss of records may have removed it (O11). Its key would
+// otherwise run again, although it completed after the loss.
+func (s *Store) restoreStart(ctx context.Context, h runs.Holder, attempt uint32) error {
+	epoch, err := s.cfg.LostIn(ctx)
+	if err != nil {
+		return unreachable(err)
+	}
+	j, mark, err := s.loadJob(ctx, h.Name)
+	if err != nil {
+		return err
+	}
+	start := runs.Run{Key: h.Key, Outcome: runs.Started, Token: h.Token, Attempt: attempt, StartedAt: s.now()}
+	if listed := j.get(h.Key); listed.Token == h.Token {
+		start.Owner, start.Previous, start.StartedAt = listed.Owner, listed.Previous, listed.StartedAt
+	} else if epoch <= h.Token.Epoch() && mark.LostBefore == 0 && mark.LostUntil == 0 || j.hasCleared(h.Token) {
+		return nil
+	}
+	if !mark.exists() {
+		if _, err := s.markStarted(ctx, h.Name); err != nil {
+			return err
+		}
+	}
+	_, err = s.update(ctx, h.Name, h.Key, func(r runs.Run) (runs.Run, error) {
+		if precedes(r, h, attempt) {
+			r = start
+		}
+		return r, nil
+	})
+	if errors.Is(err, runs.ErrRecordsLost) { // the holder must retry until that loss is accepted
+		return errs.Errorf(leases.ErrUnavailable, "%v", err)
+	}
+	return err
 }
 
 // lostUntil returns the cutoff of a job's last accepted loss if key is a scheduled time up to it, and otherwise 0.
@@ -61,7 +107,8 @@ func (s *Store) lostUntil(ctx context.Context, key string, m jobMark, recovered 
 		if err != nil {
 			return 0, err
 		} else if r.damaged || r.rolledBack() {
-			return 0, errs.Errorf(runs.ErrRecordsLost, "%v with register %s; "+acceptAdvice, runs.ErrRecordsLost, r.key)
+			return 0, errs.Errorf(runs.ErrRecordsLost,
+				"%v with register %s; %s", runs.ErrRecordsLost, r.key, s.acceptAdvice(""))
 		}
 		ms, _ := strconv.ParseInt(string(r.Data), 10, 64)
 		until = max(until, ms)
@@ -126,8 +173,7 @@ func (s *Store) guardBucket(ctx context.Context, b bucket, key string, next runs
 			return err
 		}
 		return errs.Errorf(runs.ErrRecordsLost,
-			"%v with register %s, so key %q may already be completed; "+acceptAdvice+" %q",
-			runs.ErrRecordsLost, b.key, key, b.Lease)
+			"%v with register %s, so %s; %s", runs.ErrRecordsLost, b.key, lossRisk(key), s.acceptAdvice(b.Lease))
 	case !next.FinishedAt.IsZero() && !slices.ContainsFunc(b.Records, func(r record) bool { return r.Finished != 0 }):
 		_, err := createMark(ctx, b.store, usedKey(s.cfg.Cluster, b))
 		return err
@@ -155,7 +201,7 @@ func createMark(ctx context.Context, store arbiter.Store, key string) (created b
 
 // forOperator returns a Store for a command that uses the arbiter directly. It has no leases or floors.
 func forOperator(store arbiter.Store, cluster string) *Store {
-	return New(Config{Arbiter: func() (arbiter.Store, error) { return store, nil }, Cluster: cluster, Now: time.Now})
+	return New(Config{Arbiter: func() (arbiter.Store, error) { return store, nil }, Cluster: cluster})
 }
 
 // AcceptJobLoss replaces the deleted and damaged buckets of a lease with empty ones and accepts a rollback,

@@ -120,6 +120,6 @@ func (s *Store) checkRollback(ctx context.Context, h runs.Holder, m storedMark) 
 		return err
 	}
 	return errs.Errorf(runs.ErrRecordsLost,
-		"%v when the arbiter was restored or its items were deleted, so %s; "+acceptAdvice+" %q",
-		runs.ErrRecordsLost, lossRisk(h.Key), h.Name)
+		"%v when the arbiter was restored or its items were deleted, so %s; %s",
+		runs.ErrRecordsLost, lossRisk(h.Key), s.acceptAdvice(h.Name))
 }

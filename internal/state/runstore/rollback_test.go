@@ -103,6 +103,47 @@ func TestRestoreNoticesARollbackOfAnUnsavedRun(t *testing.T) {
 	}
 }
 
+func TestResultIsRecordedAfterItsStartWasLost(t *testing.T) {
+	recovered := func(f *fixture) { f.cfg.LostIn = func(context.Context) (uint32, error) { return 1025, nil } }
+	accepted := func(f *fixture) { f.wantAccepted(t) }
+	for name, c := range map[string]struct {
+		keepFailure bool   // the backup has an earlier attempt
+		lost        string // part of the keys
+		floors      bool
+		then        func(*fixture)
+	}{
+		"a new table":           {then: recovered},
+		"a recovered backup":    {keepFailure: true, then: recovered},
+		"a rollback":            {keepFailure: true, floors: true, then: func(*fixture) {}},
+		"an accepted rollback":  {keepFailure: true, floors: true, then: func(f *fixture) { f.has(t, "k"); accepted(f) }},
+		"a deletion of records": {lost: "c/runs/", then: accepted},
+	} {
+		f, ctx, backup := newFixture(), t.Context(), backuptest.Backup{}
+		if c.floors {
+			f.withFloors()
+		}
+		former := f.grant("k")
+		f.Start(ctx, former, false)
+		if f.Finish(ctx, former, 1, runs.Result{Failed: true}); c.keepFailure {
+			backup = backuptest.Take(f.memory)
+		}
+		h := f.grant("k")
+		f.Start(ctx, h, false)
+		backup.Restore(f.memory, c.lost)
+		if c.lost != "" && !errors.Is(second(f.Finish(ctx, h, 2, runs.Result{})), leases.ErrUnavailable) {
+			t.Errorf("%s: the holder is not told to retry until the loss is accepted", name)
+		}
+		c.then(f)
+		if r, err := f.Finish(ctx, h, 2, runs.Result{}); err != nil || r.Attempt != 2 || f.complete(t, "k") {
+			t.Errorf("%s: got %v, %v, want a completed key", name, r, err)
+		}
+		f.Clear(ctx, "job", "k")
+		if _, err := f.Finish(ctx, h, 2, runs.Result{}); !errors.Is(err, leases.ErrNotHeld) {
+			t.Errorf("%s: a delayed result after a clear: got %v, want %v", name, err, leases.ErrNotHeld)
+		}
+	}
+}
+
 func TestRestoreWaitsUntilARecoveryIsAccepted(t *testing.T) {
 	f, ctx := newFixture(), t.Context()
 	f.cfg.LostIn = func(context.Context) (uint32, error) { return 1025, nil }

@@ -41,11 +41,12 @@ type Leases interface {
 	VerifyProof(leases.Ref, leases.Proof) error
 }
 
-// Config configures a Store. Rule, Quota, Floors and AwaitFloors are optional.
+// Config configures a Store. NameFlag, Rule, Quota, Floors and AwaitFloors are optional.
 type Config struct {
 	// Arbiter returns the registers, or the reason why there are none.
 	Arbiter   func() (arbiter.Store, error)
 	Cluster   string // the cluster's name in the arbiter
+	NameFlag  string // ends a suggested command, to select that cluster
 	Leases    Leases
 	Retention time.Duration
 	// LostIn returns the epoch of the last recovery that may have lost records, or 0. It must read the
@@ -243,7 +244,7 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 	}
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
-	r, err := s.update(ctx, h.Name, h.Key, func(r runs.Run) (runs.Run, error) {
+	finish := func(r runs.Run) (runs.Run, error) {
 		switch {
 		case r.Attempt == 0:
 			return r, fmt.Errorf("%w: key %q was cleared or never started",
@@ -262,7 +263,13 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 			r.ExitCode, r.Checkpoint, r.FinishedAt = 0, "", r.FinishedAt.Add(time.Millisecond)
 		}
 		return r, nil
-	})
+	}
+	r, err := s.update(ctx, h.Name, h.Key, finish)
+	if errors.Is(err, leases.ErrNotHeld) && precedes(r, h, attempt) && s.rules.On(rules.FinishRestarts) {
+		if err = s.restoreStart(ctx, h, attempt); err == nil {
+			r, err = s.update(ctx, h.Name, h.Key, finish)
+		}
+	}
 	if err != nil {
 		return r, err
 	}
@@ -390,7 +397,11 @@ func (s *Store) loadRuns(ctx context.Context, req runs.ListRequest) (found []run
 	if req.Key != "" {
 		return s.loadKey(ctx, req)
 	}
-	if found, err = s.listAll(ctx, req.Lease, arbiterqueue.Normal); err != nil {
+	if err := s.enterList(ctx, s.runLists, arbiterqueue.Normal); err != nil {
+		return nil, err
+	}
+	found, err = s.loadAll(ctx, req.Lease)
+	if s.runLists.Leave(); err != nil {
 		return nil, err
 	}
 	return s.addMissed(ctx, req, found)
@@ -417,15 +428,6 @@ func (s *Store) loadKey(ctx context.Context, req runs.ListRequest) (found []runs
 
 // cursor returns a string that sorts as r does.
 func cursor(r runs.Run) string { return fmt.Sprintf("%015d/%s", r.StartedAt.UnixMilli(), r.Key) }
-
-// listAll is loadAll after a wait for a place in runLists.
-func (s *Store) listAll(ctx context.Context, lease string, rank arbiterqueue.Rank) ([]runs.Run, error) {
-	if err := s.enterList(ctx, s.runLists, rank); err != nil {
-		return nil, err
-	}
-	defer s.runLists.Leave()
-	return s.loadAll(ctx, lease)
-}
 
 // loadAll reads all of a job's records. The caller must have a place in runLists.
 func (s *Store) loadAll(ctx context.Context, lease string) (all []runs.Run, err error) {

@@ -7,12 +7,14 @@ import (
 	"math/rand/v2"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/backuptest"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -346,7 +348,14 @@ func (a *auditor) CompareAndSwap(ctx context.Context, key string, from arbiter.V
 	return nil
 }
 
-// simulate runs holders that pause and crash, over an arbiter that loses and delays requests.
+func (f *fixture) releaseLate(t *testing.T) {
+	for _, late := range f.arbiter.Late() {
+		late.Release(t.Context())
+	}
+}
+
+// simulate runs holders that pause and crash, over an arbiter that loses and delays requests. With an odd seed, the
+// table is lost and recovered while the last holder works.
 func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string, completed bool) {
 	bubble.Test(t, func(t *testing.T) {
 		var mu sync.Mutex // guards source
@@ -370,7 +379,14 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 			return faulty.Fault{Kind: kinds[random(len(kinds))], Before: pause}
 		})
 		var holders sync.WaitGroup
-		for range 8 {
+		var lostIn atomic.Uint32
+		f.cfg.LostIn = func(context.Context) (uint32, error) { return lostIn.Load(), nil }
+		for i := range 8 {
+			lose := i == 7 && seed%2 == 1
+			if lose { // no earlier write may reach the new table
+				holders.Wait()
+				f.releaseLate(t)
+			}
 			h := f.grant("k")
 			holders.Go(func() {
 				var r runs.Run
@@ -383,17 +399,23 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 				}
 				failed := random(2) == 0
 				audit.mu.Lock()
-				audit.succeeded[h.Token] = !failed
+				if audit.succeeded[h.Token] = !failed; lose {
+					backuptest.Backup{}.Restore(f.memory, "")
+					lostIn.Store(1025)
+				}
 				audit.mu.Unlock()
-				for err := leases.ErrUnavailable; err != nil && !errors.Is(err, leases.ErrNotHeld) &&
-					!errors.Is(err, leases.ErrInvalid); {
+				err := leases.ErrUnavailable
+				for err != nil && !errors.Is(err, leases.ErrNotHeld) && !errors.Is(err, leases.ErrInvalid) {
 					_, err = f.Finish(t.Context(), h, r.Attempt, runs.Result{Failed: failed})
+				}
+				audit.mu.Lock()
+				defer audit.mu.Unlock()
+				if err != nil && i == 7 {
+					audit.violations = append(audit.violations, fmt.Sprint("the last result is refused: ", err))
 				}
 			})
 			time.Sleep(time.Duration(random(3e9)))
-			for _, late := range f.arbiter.Late() {
-				late.Release(t.Context())
-			}
+			f.releaseLate(t)
 		}
 		holders.Wait()
 		violations, completed = audit.violations, audit.last.Outcome == runs.Completed
@@ -403,7 +425,9 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 
 func TestSimulation(t *testing.T) {
 	seeds := tier.Seeds(t, 300, 20000)
-	for i, without := range []rules.Set{{}, rules.Without(rules.StartFence), rules.Without(rules.FinishFence)} {
+	for i, without := range []rules.Set{
+		{}, rules.Without(rules.StartFence), rules.Without(rules.FinishFence), rules.Without(rules.FinishRestarts),
+	} {
 		found, completions := 0, uint64(0)
 		for seed := range seeds {
 			violations, completed := simulate(t, seed, without)

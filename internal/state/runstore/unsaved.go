@@ -18,8 +18,8 @@ import (
 // If the mark has dropped a key, a restore reads all records until that one has expired.
 
 const (
-	// maxUnsaved limits the checkpoints in that list. Each costs a read before a restore.
-	maxUnsaved = 8
+	// maxUnsaved limits the checkpoints in that list. Before a restore, their records are read at once.
+	maxUnsaved = listWorkers
 	// repairTimeout limits a step that corrects the summary or the mark, and that a start does not depend on.
 	repairTimeout = time.Second
 )
@@ -34,7 +34,7 @@ func (s *Store) markUnsaved(ctx context.Context, lease string, r runs.Run) error
 		if i := slices.IndexFunc(m.Unsaved, same); i < 0 || m.Unsaved[i].Token <= uint64(r.Token) {
 			others := slices.DeleteFunc(slices.Clone(m.Unsaved), same)
 			if len(others) >= maxUnsaved {
-				others, m.UnsavedDropped = others[1:], s.now().UnixMilli()
+				others, m.UnsavedDropped = others[1:], max(m.UnsavedDropped, others[0].Finished)
 			}
 			m.Unsaved = append(others, recordOf(r))
 		}
@@ -74,9 +74,7 @@ func (s *Store) loadRecent(ctx context.Context, req runs.ListRequest, mayRestore
 	copies := append(slices.DeleteFunc(slices.Clone(j.Recent), isSettled), mark.Unsaved...)
 	recorded, err := s.loadRecords(ctx, req.Lease, copies)
 	if err == nil && mayRestore && s.now().Sub(toTime(mark.UnsavedDropped)) < s.cfg.Retention {
-		var more []runs.Run
-		more, err = s.listAll(ctx, req.Lease, arbiterqueue.Urgent)
-		recorded = append(recorded, slices.DeleteFunc(more, func(r runs.Run) bool { return !r.Unsaved() })...)
+		recorded, err = s.appendUnsaved(ctx, req.Lease, recorded)
 	}
 	all := j.runs()
 	for _, r := range recorded {
@@ -93,6 +91,28 @@ func (s *Store) loadRecent(ctx context.Context, req runs.ListRequest, mayRestore
 		}
 	}
 	return all, s.checkRollback(ctx, runs.Holder{Ref: leases.Ref{Name: req.Lease}, Key: req.Key}, mark)
+}
+
+// appendUnsaved reads all of a job's records, and appends those with unsaved state. It skips damaged buckets.
+func (s *Store) appendUnsaved(ctx context.Context, lease string, to []runs.Run) ([]runs.Run, error) {
+	if err := s.enterList(ctx, s.runLists, arbiterqueue.Urgent); err != nil {
+		return nil, err
+	}
+	defer s.runLists.Leave()
+	var found [buckets][]runs.Run
+	err := forEach(ctx, buckets, func(ctx context.Context, i int) error {
+		b, err := s.load(ctx, lease, i)
+		if b.damaged {
+			return nil
+		}
+		for _, r := range b.Records {
+			if r.run().Unsaved() {
+				found[i] = append(found[i], r.run())
+			}
+		}
+		return err
+	})
+	return append(to, slices.Concat(found[:]...)...), err
 }
 
 func hasCompleted(all []runs.Run, key string) bool {

@@ -92,8 +92,8 @@ func (o *initOptions) initPlain(ctx context.Context, table replicated.Replica, o
 	}
 	err := checkInitialized(ctx, table.Store)
 	if errors.Is(err, arbiter.ErrNoStore) {
-		return cli.Usagef("%s does not exist: check --table and --region, or run coordd arbiter create-table",
-			table.Name)
+		return cli.Usagef("%s does not exist: check --table and --region, or run coordd arbiter create-table; "+
+			"if the members' table was deleted, run coordd arbiter recover instead", table.Name)
 	} else if errors.Is(err, arbiter.ErrNotInitialized) {
 		err = o.initialize(ctx, table.Store, []replicated.Replica{table}, opts)
 	}

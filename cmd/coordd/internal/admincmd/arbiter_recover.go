@@ -42,8 +42,8 @@ stopped. One of them then takes over. Grants resume after a grace period of
 --max-ttl or the recorded TTL ceiling, whichever is longer.
 
 If the DynamoDB table was deleted, pass --create-table. Do not create it yourself:
-running members then stop renewing leases until the recovery ends. So the command
-also recovers every other cluster with running members in that table.
+running members then stop renewing leases until the recovery ends. If several
+clusters share the table, start this command for all of them at the same time.
 
 If the table has no record of the cluster, stop all members and describe it with
 --last-epoch and the flags marked "no record". Never recover in a new table while
@@ -102,10 +102,16 @@ func (o *recoverOptions) run(cmd *cobra.Command) error {
 	}
 	defer cli.CloseStore(table)
 	r := registers.Recovery{Store: table, Name: o.store.Name, Known: o.known}
-	if err := o.apply(cmd, r, o.confirm); !errors.Is(err, arbiter.ErrNoStore) || len(o.store.URLs) > 0 {
+	if err = o.apply(cmd, r, o.confirm); len(o.store.URLs) > 0 {
 		return err
 	}
-	return o.recreate(cmd, r)
+	if errors.Is(err, arbiter.ErrNoStore) {
+		err = o.recreate(cmd, r)
+	}
+	if !errors.Is(err, arbiter.ErrUnreachable) {
+		o.reportUnrecovered(cmd)
+	}
+	return err
 }
 
 // recreate creates a deleted table and recovers in it. Running members stop renewing leases when they
@@ -127,12 +133,9 @@ func (o *recoverOptions) recreate(cmd *cobra.Command, r registers.Recovery) erro
 		return cli.Exit(cli.ExitUnavailable,
 			errors.New(missing+", so there is no plan yet; omit --check to create it and recover"))
 	}
-	fmt.Fprintln(cmd.ErrOrStderr(), missing+". The recovery will create it.")
-	if _, err := table.Keys(ctx); err != nil && !errors.Is(err, arbiter.ErrNoStore) {
-		fmt.Fprintln(cmd.ErrOrStderr(), "Warning:", listError(err))
-	} else {
-		fmt.Fprintln(cmd.ErrOrStderr(), "It also recovers any other cluster with running members in that table.")
-	}
+	fmt.Fprintln(cmd.ErrOrStderr(), missing+". The recovery will create it.\n"+
+		"Warning: any other cluster in that table then stops renewing its leases. To keep its jobs running, start\n"+
+		"this command with its --name at the same time.")
 	if err := o.confirm(cmd); err != nil {
 		return err
 	}
@@ -145,18 +148,35 @@ func (o *recoverOptions) recreate(cmd *cobra.Command, r registers.Recovery) erro
 		time.AfterFunc(o.lease, stop)
 	}()
 	fmt.Fprintln(cmd.ErrOrStderr(), "Creating the table, and waiting for running members to write their record.")
-	others := &otherClusters{table: table, own: r.Name, pause: o.lease / 5}
-	others.running.Go(func() { others.watch(ctx, wait) })
 	probe := registers.Recovery{Store: r.Store, Name: r.Name}
-	for found := false; !found && wait.Err() == nil; time.Sleep(others.pause) { // the last one is for slower members
+	for found := false; !found && wait.Err() == nil; time.Sleep(o.lease / 5) { // the last pause is for slower members
 		_, err := probe.Plan(wait, time.Now())
 		found = err == nil
 	}
 	err = o.apply(cmd, r, func(*cobra.Command) error { return nil })
-	if failed := cmp.Or(created(), others.report(cmd.ErrOrStderr())); failed != nil {
-		return cli.Exit(cli.ExitUnavailable, errors.Join(failed, err))
+	if failed := created(); failed != nil {
+		return cli.Exit(cli.ExitUnavailable, failed)
 	}
 	return err
+}
+
+// reportUnrecovered names the other clusters that have left a record in the table, but have no root register. Only
+// their operators can tell whether that record is current, so it does not recover them.
+func (o *recoverOptions) reportUnrecovered(cmd *cobra.Command) {
+	ctx, cancel := context.WithTimeout(cmd.Context(), 5*time.Second)
+	defer cancel()
+	table, err := o.store.DynamoDB(ctx, nil)
+	if err != nil {
+		return
+	}
+	defer table.Close()
+	keys, _ := table.Keys(ctx) // the recovery does not need the permission for this
+	for _, name := range registers.Names(keys) {
+		if name != o.store.Name && !slices.Contains(keys, authority.RootKey(name)) {
+			fmt.Fprintf(cmd.ErrOrStderr(), "Warning: the cluster %q has lost its root register too. Unless its "+
+				"recovery is in progress, run\ncoordd arbiter recover --name %[1]s at once.\n", name)
+		}
+	}
 }
 
 func (o *recoverOptions) confirm(cmd *cobra.Command) error {
@@ -202,7 +222,8 @@ func (o *recoverOptions) apply(cmd *cobra.Command, r registers.Recovery, confirm
 	if err := r.Apply(cmd.Context()); err != nil {
 		return cli.Exit(cli.ExitUnavailable, errs.Errorf(err, "%v; run this command again", err))
 	}
-	fmt.Fprintln(cmd.ErrOrStderr(), "Done. Start any stopped members, and follow the takeover with coordd status.")
+	fmt.Fprintln(cmd.ErrOrStderr(), "Done. Running members notice that within seconds. Start any stopped ones, "+
+		"and follow the takeover with coordd status.")
 	return nil
 }
 
@@ -288,8 +309,9 @@ started, so first stop any script that may retry one.`,
 			}
 			root, err := authority.DecodeRoot(reg.Data)
 			if err != nil {
+				known, _ := arbiter.KnownNames(ctx, store)
 				return cli.Exit(cli.ExitBadData, fmt.Errorf("cluster %q has no valid root register: "+
-					"check --name, or run coordd arbiter recover first", flags.Name))
+					"check --name (the arbiter knows %q), or run coordd arbiter recover first", flags.Name, known))
 			}
 			var accepted bool
 			cutoff := time.Now()

@@ -125,7 +125,8 @@ func (j *job) readRunsWithoutKey(ctx context.Context, c *client.Client, saved *c
 		defer cancel()
 	}
 	j.recent, err = c.RecentRuns(ctx, j.name, runs.NoKey)
-	if err == nil || errors.Is(err, leases.ErrInvalid) { // the cluster may have no arbiter
+	rejected := errs.IsAny(err, leases.ErrUnauthenticated, leases.ErrDenied)
+	if err == nil || errors.Is(err, leases.ErrInvalid) && !rejected { // the cluster may have no arbiter
 		return nil
 	}
 	switch err = fmt.Errorf("cannot check whether a key has left newer state: %w", err); {
