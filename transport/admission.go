@@ -102,12 +102,13 @@ func (c *Conn) awaitAdmission(ctx context.Context, l *link) error {
 }
 
 // afterClientLimit returns where the next search starts after the member at addr has reached its limit of clients.
-// That limit may be the member's own, so after 2, 4, 8 and so on refusals, one search starts elsewhere.
+// That limit may be the member's own, so after 4, 8, 16 and so on refusals, one search starts elsewhere. If a crowd
+// did so sooner, its handshakes would reach a cluster that has just filled.
 func (c *Conn) afterClientLimit(addr string) (next string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	a := &c.admission
-	if n := a.recentFailures() + 1; n > 1 && n&(n-1) == 0 {
+	if n := a.recentFailures() + 1; n > crowdRefusals && n&(n-1) == 0 {
 		a.addr = addr
 		return ""
 	}

@@ -136,7 +136,7 @@ func TestNewClientLeavesAMemberAtItsOwnLimit(t *testing.T) {
 				Addrs: []string{"n1:7420", "n2:7420"}, Network: f.Host("client"), NewClient: true,
 			})
 			defer c.Close()
-			for i, refused := range []bool{true, true, false} {
+			for i, refused := range []bool{true, true, true, true, false} {
 				if _, err := c.Open(timeout(t, time.Second), leases.NewID(), domain, nil); (err != nil) != refused {
 					t.Errorf("domain %q, try %d: got %v", domain, i, err)
 				}

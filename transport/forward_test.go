@@ -171,9 +171,8 @@ func TestSearchPassesAMemberThatRejectsTheToken(t *testing.T) {
 				},
 			})()
 			lb := follower("n1:7420")
-			lb.watch = func(context.Context, string, leases.Position, func(leases.Batch) error) error {
-				return leases.ErrUnavailable
-			}
+			results := make(chan error, 1)
+			lb.watch = func(context.Context, string, leases.Position, func(leases.Batch) error) error { return <-results }
 			defer serveOn(t, f.Host("lb"), lb, func(cfg *server.Config) { cfg.Cluster = leader })()
 			c := dial(t, transport.DialConfig{Addrs: []string{first, "n1:7420", "lb:7420"}, Network: f.Host("client")})
 			defer c.Close()
@@ -184,8 +183,11 @@ func TestSearchPassesAMemberThatRejectsTheToken(t *testing.T) {
 				}
 				s.Close()
 			}
-			if err := c.Watch(t.Context(), "", leases.Position{}, nil); errors.Is(err, leases.ErrInvalid) {
-				t.Errorf("got %v, want a watch that may be retried", err)
+			for _, want := range []error{leases.ErrUnavailable, leases.ErrUnauthenticated} {
+				results <- want
+				if err := c.Watch(t.Context(), "", leases.Position{}, nil); !errors.Is(err, want) {
+					t.Errorf("watch: got %v, want the other member's %v", err, want)
+				}
 			}
 		})
 	}

@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -57,7 +58,8 @@ type watch struct {
 // find is a nodeFinder.
 func (w *watch) find(ctx context.Context, begin func(context.Context, *link) error) error {
 	c := w.conn
-	var rejected error
+	var rejected, unauthenticated error
+	mayAccept := false // some node has not rejected the token
 	visit := func(try context.Context, l *link, _ *search) error {
 		err := c.verifyUnknown(try, l)
 		if err == nil {
@@ -68,6 +70,10 @@ func (w *watch) find(ctx context.Context, begin func(context.Context, *link) err
 		}
 		if errors.Is(err, leases.ErrMissed) || isFinalForRead(err) {
 			rejected = err // keep the last rejection
+		} else if errors.Is(err, leases.ErrUnauthenticated) {
+			unauthenticated = err
+		} else {
+			mayAccept = true
 		}
 		return err
 	}
@@ -81,10 +87,12 @@ func (w *watch) find(ctx context.Context, begin func(context.Context, *link) err
 		s.wanted = "available node"
 		w.addr, err = c.walk(ctx, s, visit)
 	}
-	if err != nil && rejected != nil {
-		return rejected
+	if err == nil {
+		return nil
+	} else if !mayAccept { // a watch has no timeout that would end its retries
+		rejected = cmp.Or(rejected, unauthenticated)
 	}
-	return err
+	return cmp.Or(rejected, err)
 }
 
 // avoidNode makes the next watch try the other nodes first.

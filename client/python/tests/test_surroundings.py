@@ -125,10 +125,13 @@ def test_discovers_members(proxy: Proxy, name: str, advance: Advance) -> None:
         renews(lease, advance)
 
 
-def test_one_member_does_not_hide_the_others(proxy: Proxy, cluster: Cluster, name: str) -> None:
+def test_one_member_does_not_hide_the_others(
+    proxy: Proxy, cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_transport, "MAX_REFUSED_BACKOFF", 0.01)
     proxy.rules["acquire"] = lambda *_: error(429, "EXHAUSTED", resource=_transport.CLIENT_LIMIT)
     with coordd.Client([proxy.url, cluster.url]).lease(name):
-        assert len(proxy.sent("acquire")) == 2
+        assert len(proxy.sent("acquire")) == 4
     del proxy.rules["status"]
     proxy.rules["acquire"] = lambda *_: error(403, "PERMISSION_DENIED")
     client = coordd.Client(proxy.url)

@@ -17,6 +17,6 @@ I8 | missing records are trusted (O6)                      | -DDELETE -DM_NOUSED
 I8 | R is read before the record (O5)                      | -DLOSS -DM_ROOTFIRST
 I8 | versions below the floor are trusted (O9)             | -DRESTORE -DM_NOFLOOR
 I8 | the version is raised before the mark (O9)            | -DRESTORE -DM_RAISEFIRST
-I8 | a result is refused after its start was lost (O11)    | -DLOSS -DM_NORESTART
+I8 | a success is refused after its start was lost (O11)   | -DLOSS -DM_NEEDSTART
 '
 check runs.pml "$rows"

@@ -105,10 +105,10 @@ finish:
 #ifdef LOSS
      !gone; /* the member retries until it can read R */
 #endif
-#ifndef M_NORESTART
+#ifndef M_NEEDSTART
      if
      :: t < me && o != completed && (marked || lost) -> /* O11 */
-        atomic { if :: UNCHANGED -> outcome = started; token = me; WRITTEN :: else fi };
+        atomic { if :: UNCHANGED -> outcome = completed; token = me; WRITTEN; done = true :: else fi };
         goto finish
      :: else
      fi;
@@ -120,11 +120,12 @@ finish:
   :: else
   fi;
 #endif
+  if :: o == completed && t == me -> goto end :: else fi;
   atomic {
     if
     :: UNCHANGED -> outcome = failed; WRITTEN
     :: UNCHANGED ->
-       CHECK(8, latest == me || lost || marked); /* a loss may have removed a later start */
+       CHECK(8, latest == me || lost); /* a rollback may have removed a later start */
        outcome = completed; WRITTEN; done = true;
 #if ONLY == 9
        assert(me != 3 || version < 4) /* witness: a retry completes */

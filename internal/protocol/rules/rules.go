@@ -331,9 +331,9 @@ const (
 
 	// Run records.
 
-	StartFence     // a run does not start if a higher token has started its key (O2)
-	FinishFence    // only the latest attempt records an outcome (O3)
-	FinishRestarts // a result restores a start that a loss of records has removed (O11)
+	StartFence      // a run does not start if a higher token has started its key (O2)
+	FinishFence     // only the latest attempt records an outcome (O3)
+	FinishAfterLoss // a success is recorded although a loss of records has removed its start (O11)
 
 	// Saved directories.
 

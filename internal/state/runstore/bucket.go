@@ -107,13 +107,14 @@ func (b *bucket) set(key string, r runs.Run, now time.Time, retention time.Durat
 	if n := len(b.Records); n > 0 {
 		cutoff = min(cutoff, max(b.Records[n-1].Started, b.Records[n-1].Finished))
 	}
+	reserved := b.get(key).Attempt > 0
 	b.Records = slices.DeleteFunc(b.Records, func(old record) bool { return old.Key == key })
 	if r.Attempt > 0 {
 		added := recordOf(r)
 		added.Expires = now.Add(retention).UnixMilli()
 		b.Records = append(b.Records, added)
 	}
-	if r.Outcome != runs.Started {
+	if r.Outcome != runs.Started && (reserved || r.Attempt == 0 || !b.full()) {
 		if r.Checkpoint != "" && b.full() { // no start has reserved room for it
 			b.Records[len(b.Records)-1].Checkpoint = ""
 		}

@@ -58,38 +58,47 @@ func precedes(r runs.Run, h runs.Holder, attempt uint32) bool {
 	return r.Outcome != runs.Completed && (r.Token < h.Token || r.Token == h.Token && r.Attempt < attempt)
 }
 
-// restoreStart records the start of h's attempt again, if a loss of records may have removed it (O11). Its key would
-// otherwise run again, although it completed after the loss.
-func (s *Store) restoreStart(ctx context.Context, h runs.Holder, attempt uint32) error {
-	epoch, err := s.cfg.LostIn(ctx)
-	if err != nil {
-		return unreachable(err)
-	}
+// lostStart returns the start of h's attempt if a loss of records may have removed it (O11), and otherwise the key's
+// record old. The key would run again, although it completed after the loss.
+func (s *Store) lostStart(ctx context.Context, h runs.Holder, attempt uint32, old runs.Run) (runs.Run, error) {
 	j, mark, err := s.loadJob(ctx, h.Name)
 	if err != nil {
-		return err
+		return old, err
 	}
 	start := runs.Run{Key: h.Key, Outcome: runs.Started, Token: h.Token, Attempt: attempt, StartedAt: s.now()}
 	if listed := j.get(h.Key); listed.Token == h.Token {
 		start.Owner, start.Previous, start.StartedAt = listed.Owner, listed.Previous, listed.StartedAt
-	} else if epoch <= h.Token.Epoch() && mark.LostBefore == 0 && mark.LostUntil == 0 || j.hasCleared(h.Token) {
-		return nil
+		return start, nil
 	}
-	if !mark.exists() {
-		if _, err := s.markStarted(ctx, h.Name); err != nil {
-			return err
+	if lost, err := s.mayHaveLost(ctx, h, mark.jobMark); !lost || j.hasCleared(h.Token) {
+		return old, err
+	}
+	if done, err := s.admit(ctx, h, &j, false); errors.Is(err, leases.ErrUnavailable) {
+		return old, err
+	} else if err != nil || done.Attempt > 0 { // it cannot run again
+		return old, nil
+	}
+	short, cancel := context.WithTimeout(ctx, repairTimeout) // no member may be serving yet
+	defer cancel()
+	if lease, _ := s.state(short, h.Name); lease.Held && lease.Token == h.Token {
+		start.Owner = shorten(lease.Owner)
+		if !lease.AcquiredAt.IsZero() {
+			start.StartedAt = toTime(min(lease.AcquiredAt.UnixMilli(), start.StartedAt.UnixMilli()))
 		}
 	}
-	_, err = s.update(ctx, h.Name, h.Key, func(r runs.Run) (runs.Run, error) {
-		if precedes(r, h, attempt) {
-			r = start
-		}
-		return r, nil
-	})
-	if errors.Is(err, runs.ErrRecordsLost) { // the holder must retry until that loss is accepted
-		return errs.Errorf(leases.ErrUnavailable, "%v", err)
+	_, err = s.markStarted(ctx, h.Name) // O8
+	return start, err
+}
+
+// mayHaveLost reports whether the records of h's key may have been lost since its lease was granted.
+func (s *Store) mayHaveLost(ctx context.Context, h runs.Holder, m jobMark) (bool, error) {
+	epoch, err := s.cfg.LostIn(ctx)
+	if err != nil {
+		return false, unreachable(err)
+	} else if epoch > h.Token.Epoch() || m.LostBefore != 0 || m.LostUntil != 0 {
+		return true, nil
 	}
-	return err
+	return s.lost(ctx, bucket{register: register{key: s.bucketKey(h.Name, bucketOf(h.Key))}})
 }
 
 // lostUntil returns the cutoff of a job's last accepted loss if key is a scheduled time up to it, and otherwise 0.
@@ -181,7 +190,7 @@ func (s *Store) guardBucket(ctx context.Context, b bucket, key string, next runs
 	return nil
 }
 
-// lost reports whether a bucket that was read as missing has been deleted.
+// lost reports whether a bucket has been deleted.
 func (s *Store) lost(ctx context.Context, b bucket) (bool, error) {
 	if used, err := s.read(ctx, usedKey(s.cfg.Cluster, b)); !used.exists() {
 		return false, err

@@ -103,12 +103,12 @@ func TestRestoreNoticesARollbackOfAnUnsavedRun(t *testing.T) {
 	}
 }
 
-func TestResultIsRecordedAfterItsStartWasLost(t *testing.T) {
+func TestSuccessIsRecordedAfterItsStartWasLost(t *testing.T) {
 	recovered := func(f *fixture) { f.cfg.LostIn = func(context.Context) (uint32, error) { return 1025, nil } }
 	accepted := func(f *fixture) { f.wantAccepted(t) }
 	for name, c := range map[string]struct {
-		keepFailure bool   // the backup has an earlier attempt
-		lost        string // part of the keys
+		keepFailure bool     // the backup has an earlier attempt
+		lost        []string // parts of the keys, if not all are lost
 		floors      bool
 		then        func(*fixture)
 	}{
@@ -116,7 +116,8 @@ func TestResultIsRecordedAfterItsStartWasLost(t *testing.T) {
 		"a recovered backup":    {keepFailure: true, then: recovered},
 		"a rollback":            {keepFailure: true, floors: true, then: func(*fixture) {}},
 		"an accepted rollback":  {keepFailure: true, floors: true, then: func(f *fixture) { f.has(t, "k"); accepted(f) }},
-		"a deletion of records": {lost: "c/runs/", then: accepted},
+		"a deletion of records": {lost: []string{"c/runs/"}, then: accepted},
+		"and of the summary":    {lost: []string{"c/runs/", "c/jobs/"}, then: accepted},
 	} {
 		f, ctx, backup := newFixture(), t.Context(), backuptest.Backup{}
 		if c.floors {
@@ -129,8 +130,16 @@ func TestResultIsRecordedAfterItsStartWasLost(t *testing.T) {
 		}
 		h := f.grant("k")
 		f.Start(ctx, h, false)
-		backup.Restore(f.memory, c.lost)
-		if c.lost != "" && !errors.Is(second(f.Finish(ctx, h, 2, runs.Result{})), leases.ErrUnavailable) {
+		if c.lost == nil {
+			backup.Restore(f.memory, "")
+		}
+		for _, part := range c.lost {
+			backup.Restore(f.memory, part)
+		}
+		if len(c.lost) == 1 && !errors.Is(second(f.Clear(ctx, "job", "k")), leases.ErrHeld) {
+			t.Errorf("%s: a running key is cleared", name)
+		}
+		if c.lost != nil && !errors.Is(second(f.Finish(ctx, h, 2, runs.Result{})), leases.ErrUnavailable) {
 			t.Errorf("%s: the holder is not told to retry until the loss is accepted", name)
 		}
 		c.then(f)
@@ -140,6 +149,18 @@ func TestResultIsRecordedAfterItsStartWasLost(t *testing.T) {
 		f.Clear(ctx, "job", "k")
 		if _, err := f.Finish(ctx, h, 2, runs.Result{}); !errors.Is(err, leases.ErrNotHeld) {
 			t.Errorf("%s: a delayed result after a clear: got %v, want %v", name, err, leases.ErrNotHeld)
+		}
+	}
+}
+
+func TestLossLetsNoHolderRecordAFailureOrAFutureTime(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	f.cfg.LostIn = func(context.Context) (uint32, error) { return 1025, nil }
+	f.schedule(t, "@daily")
+	for at, result := range map[time.Time]runs.Result{f.now: {Failed: true}, f.now.AddDate(0, 0, 1): {}} {
+		key := runs.ScheduledKey(at)
+		if _, err := f.Finish(ctx, f.grant(key), 1, result); err == nil || f.has(t, key) {
+			t.Errorf("%+v at %v: got %v, want an error and no record", result, at, err)
 		}
 	}
 }

@@ -244,7 +244,12 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 	}
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
-	finish := func(r runs.Run) (runs.Run, error) {
+	r, err := s.update(ctx, h.Name, h.Key, func(r runs.Run) (_ runs.Run, err error) {
+		if !result.Failed && precedes(r, h, attempt) && s.rules.On(rules.FinishAfterLoss) {
+			if r, err = s.lostStart(ctx, h, attempt, r); err != nil {
+				return r, err
+			}
+		}
 		switch {
 		case r.Attempt == 0:
 			return r, fmt.Errorf("%w: key %q was cleared or never started",
@@ -263,12 +268,9 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 			r.ExitCode, r.Checkpoint, r.FinishedAt = 0, "", r.FinishedAt.Add(time.Millisecond)
 		}
 		return r, nil
-	}
-	r, err := s.update(ctx, h.Name, h.Key, finish)
-	if errors.Is(err, leases.ErrNotHeld) && precedes(r, h, attempt) && s.rules.On(rules.FinishRestarts) {
-		if err = s.restoreStart(ctx, h, attempt); err == nil {
-			r, err = s.update(ctx, h.Name, h.Key, finish)
-		}
+	})
+	if errors.Is(err, runs.ErrRecordsLost) { // the holder must retry until that loss is accepted
+		return r, errs.Errorf(leases.ErrUnavailable, "%v", err)
 	}
 	if err != nil {
 		return r, err
@@ -293,27 +295,31 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run,
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	_, err = s.update(ctx, lease, key, func(r runs.Run) (runs.Run, error) {
-		if r.Outcome == runs.Started {
+		if cleared = r; r.Attempt == 0 {
+			shard, err := s.loadShard(ctx, shardOf(lease))
+			if err != nil {
+				return r, err
+			}
+			cleared = cmp.Or(shard.Jobs[lease], &job{}).get(key)
+		}
+		if cleared.Outcome == runs.Started {
 			if state, err := s.state(ctx, lease); err != nil {
 				return r, err
-			} else if state.Held && state.Token == r.Token {
+			} else if state.Held && state.Token == cleared.Token {
 				return r, errs.Errorf(leases.ErrHeld, "%v: key %q is still running on %v; stop it first",
-					leases.ErrHeld, key, r.Owner)
+					leases.ErrHeld, key, cleared.Owner)
 			}
 		}
 		lost, err := s.clearLostTime(ctx, lease, key)
 		if err != nil {
 			return r, err
 		}
-		if cleared = ended(r); r.Attempt == 0 {
-			shard, err := s.loadShard(ctx, shardOf(lease))
-			if cleared = cmp.Or(shard.Jobs[lease], &job{}).get(key); cleared.Attempt == 0 && lost {
-				cleared = runs.Run{Key: key, Outcome: runs.Missed, StartedAt: runs.ScheduledTime(key)}
-				return r, err
-			} else if cleared.Attempt == 0 {
-				return r, cmp.Or(err, errs.Errorf(leases.ErrInvalid,
-					"no run of %q is recorded for key %q; coordd runs list shows the keys", lease, key))
-			}
+		if cleared = ended(cleared); cleared.Attempt == 0 && lost {
+			cleared = runs.Run{Key: key, Outcome: runs.Missed, StartedAt: runs.ScheduledTime(key)}
+			return r, nil
+		} else if cleared.Attempt == 0 {
+			return r, errs.Errorf(leases.ErrInvalid,
+				"no run of %q is recorded for key %q; coordd runs list shows the keys", lease, key)
 		}
 		// The summary goes first, because a start would restore the record from it (O7).
 		forgotten := cleared

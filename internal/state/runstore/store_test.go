@@ -410,8 +410,8 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 				}
 				audit.mu.Lock()
 				defer audit.mu.Unlock()
-				if err != nil && i == 7 {
-					audit.violations = append(audit.violations, fmt.Sprint("the last result is refused: ", err))
+				if err != nil && i == 7 && !failed {
+					audit.violations = append(audit.violations, fmt.Sprint("the last success is refused: ", err))
 				}
 			})
 			time.Sleep(time.Duration(random(3e9)))
@@ -426,7 +426,7 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 func TestSimulation(t *testing.T) {
 	seeds := tier.Seeds(t, 300, 20000)
 	for i, without := range []rules.Set{
-		{}, rules.Without(rules.StartFence), rules.Without(rules.FinishFence), rules.Without(rules.FinishRestarts),
+		{}, rules.Without(rules.StartFence), rules.Without(rules.FinishFence), rules.Without(rules.FinishAfterLoss),
 	} {
 		found, completions := 0, uint64(0)
 		for seed := range seeds {

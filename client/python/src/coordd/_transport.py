@@ -242,8 +242,9 @@ class Transport:
                     limit = min(2 ** min(refusals, 5), MAX_REFUSED_BACKOFF, max((deadline - now()) / 2, 1))
                     send_at, refusals = now() + limit * random.uniform(0.5, 1), refusals + 1
                     # The same member needs no handshake, but its limit may be its own.
-                    if not request.too_busy and (refusals == 1 or refusals.bit_count() > 1):
+                    if not request.too_busy and (refusals < 4 or refusals.bit_count() > 1):
                         member = request.member
+                    max_denials = max(max_denials, len(self._configured + self._discovered) - 1)  # this one allows it
                     continue
                 # An older request may fail because this one replaced it. While a member is busy with
                 # one, the others are asked only once per interval.

@@ -102,6 +102,11 @@ func (o *recoverOptions) run(cmd *cobra.Command) error {
 	}
 	defer cli.CloseStore(table)
 	r := registers.Recovery{Store: table, Name: o.store.Name, Known: o.known}
+	if o.create && !o.check { // another cluster's recovery may just have created the table
+		wait, stop := context.WithTimeout(cmd.Context(), o.lease)
+		defer stop()
+		o.awaitRecord(wait, r, func(err error) bool { return errors.Is(err, registers.ErrNoRecord) })
+	}
 	if err = o.apply(cmd, r, o.confirm); len(o.store.URLs) > 0 {
 		return err
 	}
@@ -148,16 +153,21 @@ func (o *recoverOptions) recreate(cmd *cobra.Command, r registers.Recovery) erro
 		time.AfterFunc(o.lease, stop)
 	}()
 	fmt.Fprintln(cmd.ErrOrStderr(), "Creating the table, and waiting for running members to write their record.")
-	probe := registers.Recovery{Store: r.Store, Name: r.Name}
-	for found := false; !found && wait.Err() == nil; time.Sleep(o.lease / 5) { // the last pause is for slower members
-		_, err := probe.Plan(wait, time.Now())
-		found = err == nil
-	}
+	o.awaitRecord(wait, r, func(err error) bool { return err != nil })
 	err = o.apply(cmd, r, func(*cobra.Command) error { return nil })
 	if failed := created(); failed != nil {
 		return cli.Exit(cli.ExitUnavailable, failed)
 	}
 	return err
+}
+
+// awaitRecord waits for running members to write their record, until ctx ends or retry rejects the error of a plan.
+func (o *recoverOptions) awaitRecord(ctx context.Context, r registers.Recovery, retry func(error) bool) {
+	probe := registers.Recovery{Store: r.Store, Name: r.Name}
+	for again := true; again && ctx.Err() == nil; time.Sleep(o.lease / 5) { // the last pause is for slower members
+		_, err := probe.Plan(ctx, time.Now())
+		again = retry(err)
+	}
 }
 
 // reportUnrecovered names the other clusters that have left a record in the table, but have no root register. Only
@@ -174,7 +184,7 @@ func (o *recoverOptions) reportUnrecovered(cmd *cobra.Command) {
 	for _, name := range registers.Names(keys) {
 		if name != o.store.Name && !slices.Contains(keys, authority.RootKey(name)) {
 			fmt.Fprintf(cmd.ErrOrStderr(), "Warning: the cluster %q has lost its root register too. Unless its "+
-				"recovery is in progress, run\ncoordd arbiter recover --name %[1]s at once.\n", name)
+				"recovery is in progress, run\nthis command with --name %[1]s at once.\n", name)
 		}
 	}
 }
