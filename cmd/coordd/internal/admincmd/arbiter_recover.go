@@ -102,16 +102,18 @@ func (o *recoverOptions) run(cmd *cobra.Command) error {
 	}
 	defer cli.CloseStore(table)
 	r := registers.Recovery{Store: table, Name: o.store.Name, Known: o.known}
-	if o.create && !o.check { // another cluster's recovery may just have created the table
-		wait, stop := context.WithTimeout(cmd.Context(), o.lease)
-		defer stop()
-		o.awaitRecord(wait, r, func(err error) bool { return errors.Is(err, registers.ErrNoRecord) })
+	if len(o.store.URLs) > 0 {
+		return o.apply(cmd, r, o.confirm)
 	}
-	if err = o.apply(cmd, r, o.confirm); len(o.store.URLs) > 0 {
-		return err
-	}
-	if errors.Is(err, arbiter.ErrNoStore) {
+	if _, err = table.Load(cmd.Context(), authority.RootKey(r.Name)); errors.Is(err, arbiter.ErrNoStore) {
 		err = o.recreate(cmd, r)
+	} else {
+		if o.create && !o.check { // another cluster's recovery may just have created the table
+			wait, stop := context.WithTimeout(cmd.Context(), o.lease)
+			defer stop()
+			o.awaitRecord(wait, r)
+		}
+		err = o.apply(cmd, r, o.confirm)
 	}
 	if !errors.Is(err, arbiter.ErrUnreachable) {
 		o.reportUnrecovered(cmd)
@@ -153,7 +155,7 @@ func (o *recoverOptions) recreate(cmd *cobra.Command, r registers.Recovery) erro
 		time.AfterFunc(o.lease, stop)
 	}()
 	fmt.Fprintln(cmd.ErrOrStderr(), "Creating the table, and waiting for running members to write their record.")
-	o.awaitRecord(wait, r, func(err error) bool { return err != nil })
+	o.awaitRecord(wait, r)
 	err = o.apply(cmd, r, func(*cobra.Command) error { return nil })
 	if failed := created(); failed != nil {
 		return cli.Exit(cli.ExitUnavailable, failed)
@@ -161,12 +163,12 @@ func (o *recoverOptions) recreate(cmd *cobra.Command, r registers.Recovery) erro
 	return err
 }
 
-// awaitRecord waits for running members to write their record, until ctx ends or retry rejects the error of a plan.
-func (o *recoverOptions) awaitRecord(ctx context.Context, r registers.Recovery, retry func(error) bool) {
+// awaitRecord waits for running members to write their record, until ctx ends.
+func (o *recoverOptions) awaitRecord(ctx context.Context, r registers.Recovery) {
 	probe := registers.Recovery{Store: r.Store, Name: r.Name}
-	for again := true; again && ctx.Err() == nil; time.Sleep(o.lease / 5) { // the last pause is for slower members
+	for found := false; !found && ctx.Err() == nil; time.Sleep(o.lease / 5) { // the last pause is for slower members
 		_, err := probe.Plan(ctx, time.Now())
-		again = retry(err)
+		found = err == nil
 	}
 }
 
