@@ -8,6 +8,12 @@ import (
 	"github.com/coordd/coordd/node/internal/directory"
 )
 
+const (
+	// Below minCPUs, a takeover uses much of a TTL even without clients, so the capacity falls faster than the CPU.
+	minCPUs    = 0.25
+	minClients = 20
+)
+
 // overridesCPUs reports whether MaxClients replaces the node's estimates.
 func (c *Config) overridesCPUs() bool { return c.CPUs == 0 || c.MaxClients > int(c.CPUs*ClientsPerCPU) }
 
@@ -16,7 +22,11 @@ func (c *Config) clientCapacity(cpus float64) int {
 	if c.overridesCPUs() {
 		return c.MaxClients
 	}
-	return int(cpus * ClientsPerCPU)
+	capacity := cpus * ClientsPerCPU
+	if c.CPUs < minCPUs {
+		capacity = min(capacity, max(c.CPUs*ClientsPerCPU*c.CPUs/minCPUs, minClients))
+	}
+	return int(capacity)
 }
 
 // clusterCapacity returns the capacity for a node that gets the given CPUs, and has here of the clients.

@@ -34,6 +34,14 @@ func TestClientLimitFollowsTheMembersCPU(t *testing.T) {
 	}
 }
 
+func TestSmallMembersAdmitFewerClientsPerCPU(t *testing.T) {
+	for cpus, want := range map[float64]int{0.25: 500, 0.125: 125, 0.03: 20} {
+		if got := clusterCapacity(&Config{CPUs: cpus}, cpus, 0, nil); got.Limit != want || got.Lowered {
+			t.Errorf("%v CPUs: got %+v, want a limit of %d", cpus, got, want)
+		}
+	}
+}
+
 func TestMaxClientsAppliesToMembersOfDifferentSizes(t *testing.T) {
 	small, large := &Config{CPUs: 1, MaxClients: 5000}, &Config{CPUs: 8, MaxClients: 5000}
 	peer := directory.Peer{ClientCapacity: small.clientCapacity(1), Clients: 3}

@@ -114,8 +114,8 @@ type Config struct {
 	// clients more slowly. On Linux, it counts fewer while other programs starve it. Zero means no limit.
 	CPUs float64
 	// MaxClients is the number of TLS clients in the cluster at which the node refuses new ones. Zero
-	// selects ClientsPerCPU for each of its CPUs, or no limit if CPUs is zero too. A shortage of CPU
-	// lowers the limit, unless MaxClients is above that default.
+	// selects ClientsPerCPU for each of its CPUs, or no limit if CPUs is zero too. A shortage of CPU,
+	// or less than a quarter of one, lowers the limit, unless MaxClients is above that default.
 	MaxClients int
 	// MaxTTL is the longest TTL that this node grants, from leases.MinTTL to leases.MaxTTL (the
 	// default). Existing leases are not affected. Use the same value on all members.

@@ -70,21 +70,22 @@ func requestCPU(d *deployment, cpus float64) {
 
 // Small members let this machine run far more clients than they can serve.
 func TestNewClientsDoNotEndLeases(t *testing.T) {
-	testNewClients(t, func(d *deployment, _ float64) { limitCPU(d, 0.1) }, 0.1*node.ClientsPerCPU*5/4)
+	testNewClients(t, func(d *deployment, _ float64) { limitCPU(d, 0.1) }, 60, 100)
 }
 
 // Only their waiting time tells the members that they are small. At first, they count a quarter of a CPU.
 func TestNewClientsDoNotEndLeasesOnABusyMachine(t *testing.T) {
-	testNewClients(t, func(d *deployment, left float64) { requestCPU(d, 0.15/left) }, 0.25*node.ClientsPerCPU*5/4)
+	testNewClients(t, func(d *deployment, left float64) { requestCPU(d, 0.15/left) },
+		100, 0.25*node.ClientsPerCPU*5/4)
 }
 
 // restrict gets the part of the machine that the clients leave.
-func testNewClients(t *testing.T, restrict func(d *deployment, left float64), maxLeases int) {
+func testNewClients(t *testing.T, restrict func(d *deployment, left float64), minLeases, maxLeases int) {
 	tier.Require(t, tier.Soak)
 	if race.Enabled {
 		t.Skip("the race detector multiplies the cost of a handshake")
 	}
-	const minLeases, interval = 100, time.Second / 30
+	const interval = time.Second / 30
 	for name, tc := range map[string]struct {
 		start func(*deployment, int) holders
 		left  float64

@@ -244,7 +244,8 @@ class Transport:
                     # The same member needs no handshake, but its limit may be its own.
                     if not request.too_busy and (refusals < 4 or refusals.bit_count() > 1):
                         member = request.member
-                    max_denials = max(max_denials, len(self._configured + self._discovered) - 1)  # this one allows it
+                    # This member may serve the call later, so denials by the others are not final.
+                    max_denials = max(max_denials, len(self._configured + self._discovered) - 1)
                     continue
                 # An older request may fail because this one replaced it. While a member is busy with
                 # one, the others are asked only once per interval.

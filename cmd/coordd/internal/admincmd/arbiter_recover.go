@@ -288,7 +288,7 @@ func (v recoveryView) WriteText(w io.Writer) {
 		"new epoch", fmt.Sprint(v.NewEpoch),
 		"takeover candidates", strings.Join(v.Candidates, ", "),
 		"grace period", fmt.Sprintf("%v (%s)", time.Duration(v.GraceMS)*time.Millisecond, basis),
-		"run records", "may be lost; run --once and --checkpoint-dir wait for coordd arbiter accept-lost-runs")
+		"run records", "may be lost; run --once and --checkpoint-dir need coordd arbiter accept-lost-runs first")
 }
 
 func newArbiterAcceptLostRuns() *cobra.Command {
