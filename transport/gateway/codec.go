@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"slices"
 	"strings"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
@@ -106,9 +107,9 @@ func (codec) ContentType(any) string       { return typeJSON }
 func (codec) StreamContentType(any) string { return typeLines }
 func (codec) Delimiter() []byte            { return []byte("\n") }
 
-// writeJSON responds with b and a newline.
+// writeJSON responds with b and a newline. It does not write to b, which requests may share.
 func writeJSON(w http.ResponseWriter, status int, b []byte) {
 	w.Header().Set("Content-Type", typeJSON)
 	w.WriteHeader(status)
-	w.Write(append(bytes.TrimRight(b, "\n"), '\n'))
+	w.Write(append(slices.Clip(bytes.TrimRight(b, "\n")), '\n'))
 }
