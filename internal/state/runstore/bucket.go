@@ -159,7 +159,7 @@ func (s *Store) load(ctx context.Context, lease string, index int) (bucket, erro
 			return b, err
 		}
 		if b.Version == 0 { // leave it missing if its mark shows the loss, which earlier releases see too (O6)
-			if lost, err := s.lost(ctx, b); lost || err != nil {
+			if lost, err := s.lost(ctx, b.key); lost || err != nil {
 				return b, err
 			}
 		}

@@ -86,7 +86,9 @@ func (s *Store) lostStart(ctx context.Context, h runs.Holder, attempt uint32, ol
 			start.StartedAt = toTime(min(lease.AcquiredAt.UnixMilli(), start.StartedAt.UnixMilli()))
 		}
 	}
-	_, err = s.markStarted(ctx, h.Name) // O8
+	if !mark.exists() {
+		_, err = s.markStarted(ctx, h.Name) // O8
+	}
 	return start, err
 }
 
@@ -98,7 +100,7 @@ func (s *Store) mayHaveLost(ctx context.Context, h runs.Holder, m jobMark) (bool
 	} else if epoch > h.Token.Epoch() || m.LostBefore != 0 || m.LostUntil != 0 {
 		return true, nil
 	}
-	return s.lost(ctx, bucket{register: register{key: s.bucketKey(h.Name, bucketOf(h.Key))}})
+	return s.lost(ctx, s.bucketKey(h.Name, bucketOf(h.Key)))
 }
 
 // lostUntil returns the cutoff of a job's last accepted loss if key is a scheduled time up to it, and otherwise 0.
@@ -171,31 +173,33 @@ func (s *Store) clearLostTime(ctx context.Context, lease, key string) (bool, err
 
 // usedKey names the empty register that shows that a bucket has held a result. It is outside NAME/runs/, so
 // that it outlasts a deletion by that prefix.
-func usedKey(cluster string, b bucket) string { return cluster + "/created" + b.key[len(cluster):] }
+func usedKey(cluster, bucketKey string) string {
+	return cluster + "/created" + bucketKey[len(cluster):]
+}
 
 // guardBucket precedes a write of next to b (O6). It refuses to create a lost bucket again, and marks a
 // bucket as used before its first result.
 func (s *Store) guardBucket(ctx context.Context, b bucket, key string, next runs.Run) error {
 	switch {
 	case b.Version == 0:
-		if lost, err := s.lost(ctx, b); !lost && !b.rolledBack() {
+		if lost, err := s.lost(ctx, b.key); !lost && !b.rolledBack() {
 			return err
 		}
 		return errs.Errorf(runs.ErrRecordsLost,
 			"%v with register %s, so %s; %s", runs.ErrRecordsLost, b.key, lossRisk(key), s.acceptAdvice(b.Lease))
 	case !next.FinishedAt.IsZero() && !slices.ContainsFunc(b.Records, func(r record) bool { return r.Finished != 0 }):
-		_, err := createMark(ctx, b.store, usedKey(s.cfg.Cluster, b))
+		_, err := createMark(ctx, b.store, usedKey(s.cfg.Cluster, b.key))
 		return err
 	}
 	return nil
 }
 
 // lost reports whether a bucket has been deleted.
-func (s *Store) lost(ctx context.Context, b bucket) (bool, error) {
-	if used, err := s.read(ctx, usedKey(s.cfg.Cluster, b)); !used.exists() {
+func (s *Store) lost(ctx context.Context, bucketKey string) (bool, error) {
+	if used, err := s.read(ctx, usedKey(s.cfg.Cluster, bucketKey)); !used.exists() {
 		return false, err
 	}
-	r, err := s.read(ctx, b.key) // another member may have created both since the first read
+	r, err := s.read(ctx, bucketKey) // another member may have created both since the first read
 	return err == nil && !r.exists(), err
 }
 
@@ -225,7 +229,7 @@ func AcceptJobLoss(ctx context.Context, store arbiter.Store, cluster, lease stri
 	err := forEach(ctx, buckets, func(ctx context.Context, i int) error {
 		b, err := s.load(ctx, lease, i)
 		if err == nil && b.Version == 0 {
-			b.damaged, err = s.lost(ctx, b)
+			b.damaged, err = s.lost(ctx, b.key)
 		}
 		if !b.damaged {
 			return err

@@ -166,9 +166,12 @@ func (o *recoverOptions) recreate(cmd *cobra.Command, r registers.Recovery) erro
 // awaitRecord waits for running members to write their record, until ctx ends.
 func (o *recoverOptions) awaitRecord(ctx context.Context, r registers.Recovery) {
 	probe := registers.Recovery{Store: r.Store, Name: r.Name}
-	for found := false; !found && ctx.Err() == nil; time.Sleep(o.lease / 5) { // the last pause is for slower members
+	for ctx.Err() == nil {
 		_, err := probe.Plan(ctx, time.Now())
-		found = err == nil
+		time.Sleep(o.lease / 5) // also after a success, because a slower member may have a later record
+		if err == nil {
+			return
+		}
 	}
 }
 
