@@ -27,6 +27,9 @@ type State struct {
 	Last         EndRecord     // the most recently ended lease; zero Token if unknown
 }
 
+// HeldWith reports whether the lease is held with the given token.
+func (s State) HeldWith(token tokens.Token) bool { return s.Held && s.Token == token }
+
 // MaxPage is the maximum number of leases in a Page.
 const MaxPage = 1000
 

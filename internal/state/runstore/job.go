@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/leases/runs"
-	"github.com/coordd/coordd/tokens"
 )
 
 // scheduleState is a job's schedule, and what it needs to know of earlier ones. Times are in Unix milliseconds.
@@ -146,11 +145,6 @@ func (j *job) latestToken() uint64 { return j.latestAttempt().Token }
 
 // attemptID identifies an attempt under any key; see doneBeforeSchedule.
 func attemptID(r runs.Run) string { return fmt.Sprint(uint64(r.Token), "/", r.StartedAt.UnixMilli()) }
-
-// hasCleared reports whether the run that was cleared last had the given token.
-func (j *job) hasCleared(token tokens.Token) bool {
-	return strings.HasPrefix(j.Cleared, fmt.Sprint(uint64(token), "/"))
-}
 
 // forget removes a run that was cleared, under any key, but not a later one with its key.
 func (j *job) forget(cleared runs.Run) {

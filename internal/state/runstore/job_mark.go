@@ -3,14 +3,18 @@ package runstore
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"reflect"
+	"slices"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/leases/runs"
 )
 
 // jobMark is the content of the register that shows that a job has existed, even after it has left the list (O8).
@@ -26,10 +30,29 @@ type jobMark struct {
 	LostUntil    int64  `json:"lost_until,omitempty"`
 	Cleared      string `json:"cleared,omitempty"`
 	ClearedAfter int64  `json:"cleared_after,omitempty"`
+	// ClearedRuns has the clearedID of the attempts that were cleared last. Without it, a repeated result would look
+	// like one whose start was lost (O11).
+	ClearedRuns []string `json:"cleared_runs,omitempty"`
 	// Unsaved has the latest run that did not save each checkpoint. If an older member drops it, the summary remains.
 	Unsaved []record `json:"unsaved,omitempty"`
 	// UnsavedDropped is the end of the latest run that did not fit into that list, in Unix milliseconds.
 	UnsavedDropped int64 `json:"unsaved_dropped,omitempty"`
+}
+
+// maxClearedRuns limits the size of a job's mark, which every start reads.
+const maxClearedRuns = 64
+
+func clearedID(r runs.Run) string {
+	sum := sha256.Sum256(fmt.Appendf(nil, "%d/%d/%s", uint64(r.Token), r.Attempt, r.Key))
+	return hex.EncodeToString(sum[:8])
+}
+
+func (m *jobMark) hasCleared(r runs.Run) bool { return slices.Contains(m.ClearedRuns, clearedID(r)) }
+
+func (m *jobMark) addCleared(r runs.Run) {
+	if !m.hasCleared(r) {
+		m.ClearedRuns = append(slices.Clip(m.ClearedRuns[max(0, len(m.ClearedRuns)+1-maxClearedRuns):]), clearedID(r))
+	}
 }
 
 // storedMark is a jobMark as it was read.

@@ -317,7 +317,7 @@ func (s *Store) rebuildJob(ctx context.Context, lease string, mark storedMark, t
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), listTimeout)
 		defer cancel()
-		all, err = s.loadAll(ctx, lease)
+		all, err = s.loadAll(ctx, lease, false)
 		if s.runLists.Leave(); err != nil {
 			return job{}, err
 		}
@@ -427,7 +427,7 @@ func (s *Store) checkRunning(ctx context.Context, lease string, j *job) {
 		return
 	}
 	r := j.Recent[i].run()
-	if state, err := s.state(ctx, lease); err != nil || state.Held && state.Token == r.Token {
+	if state, err := s.state(ctx, lease); err != nil || state.HeldWith(r.Token) {
 		return
 	}
 	r, err := s.reload(ctx, lease, r)

@@ -66,11 +66,14 @@ func (s *Store) lostStart(ctx context.Context, h runs.Holder, attempt uint32, ol
 		return old, err
 	}
 	start := runs.Run{Key: h.Key, Outcome: runs.Started, Token: h.Token, Attempt: attempt, StartedAt: s.now()}
+	if mark.hasCleared(start) {
+		return old, nil
+	}
 	if listed := j.get(h.Key); listed.Token == h.Token {
 		start.Owner, start.Previous, start.StartedAt = listed.Owner, listed.Previous, listed.StartedAt
 		return start, nil
 	}
-	if lost, err := s.mayHaveLost(ctx, h, mark.jobMark); !lost || j.hasCleared(h.Token) {
+	if lost, err := s.mayHaveLost(ctx, h, mark.jobMark); !lost {
 		return old, err
 	}
 	if done, err := s.admit(ctx, h, &j, false); errors.Is(err, leases.ErrUnavailable) {
@@ -80,7 +83,7 @@ func (s *Store) lostStart(ctx context.Context, h runs.Holder, attempt uint32, ol
 	}
 	short, cancel := context.WithTimeout(ctx, repairTimeout) // no member may be serving yet
 	defer cancel()
-	if lease, _ := s.state(short, h.Name); lease.Held && lease.Token == h.Token {
+	if lease, _ := s.state(short, h.Name); lease.HeldWith(h.Token) {
 		start.Owner = shorten(lease.Owner)
 		if !lease.AcquiredAt.IsZero() {
 			start.StartedAt = toTime(min(lease.AcquiredAt.UnixMilli(), start.StartedAt.UnixMilli()))

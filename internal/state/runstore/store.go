@@ -140,7 +140,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 	switch {
 	case err != nil:
 		return runs.Run{}, false, err
-	case !lease.Held || lease.Token != h.Token:
+	case !lease.HeldWith(h.Token):
 		return runs.Run{}, false, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: lease.Token}
 	case lease.Broken:
 		return runs.Run{}, false, &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
@@ -179,10 +179,14 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 		}
 		repairs.Go(func() { s.repairEarlier(ctx, h, &j, mark.jobMark) })
 		started, marked = true, mark.exists()
-		return runs.Run{
+		next := runs.Run{
 			Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(lease.Owner), Attempt: old.Attempt + 1,
 			Previous: ended(old).Outcome, StartedAt: s.now(),
-		}, nil
+		}
+		for mark.hasCleared(next) { // this holder ran the key before, and may still repeat that result
+			next.Attempt++
+		}
+		return next, nil
 	})
 	if !started {
 		r = ended(r)
@@ -225,22 +229,29 @@ func ended(r runs.Run) runs.Run {
 
 func (s *Store) now() time.Time { return time.UnixMilli(s.cfg.Now().UnixMilli()).UTC() }
 
+// outcomeOf validates the result of an attempt.
+func outcomeOf(attempt uint32, result runs.Result) (runs.Outcome, error) {
+	switch n := len(result.Checkpoint); {
+	case attempt == 0:
+		return "", leases.Invalidf("attempt", 0, "the number that the start returned")
+	case result.Failed:
+		return runs.Failed, nil
+	case result.ExitCode != 0 && result.ExitCode != runs.ExitUnsaved:
+		return "", leases.Invalidf("exit_code", result.ExitCode, "0 or %d, unless the attempt failed", runs.ExitUnsaved)
+	case n > checkpoints.MaxName:
+		return "", leases.Invalidf("checkpoint", n, "at most %d bytes", checkpoints.MaxName)
+	}
+	return runs.Completed, nil
+}
+
 // Finish implements runs.Backend.
 func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, result runs.Result) (runs.Run, error) {
 	if err := s.verify(h); err != nil {
 		return runs.Run{}, err
 	}
-	if attempt == 0 {
-		return runs.Run{}, leases.Invalidf("attempt", 0, "the number that the start returned")
-	}
-	outcome := runs.Completed
-	if result.Failed {
-		outcome = runs.Failed
-	} else if result.ExitCode != 0 && result.ExitCode != runs.ExitUnsaved {
-		return runs.Run{}, leases.Invalidf("exit_code", result.ExitCode, "0 or %d, unless the attempt failed",
-			runs.ExitUnsaved)
-	} else if n := len(result.Checkpoint); n > checkpoints.MaxName {
-		return runs.Run{}, leases.Invalidf("checkpoint", n, "at most %d bytes", checkpoints.MaxName)
+	outcome, err := outcomeOf(attempt, result)
+	if err != nil {
+		return runs.Run{}, err
 	}
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
@@ -294,41 +305,52 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run,
 	}
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
-	_, err = s.update(ctx, lease, key, func(r runs.Run) (runs.Run, error) {
-		if cleared = r; r.Attempt == 0 {
-			shard, err := s.loadShard(ctx, shardOf(lease))
-			if err != nil {
-				return r, err
-			}
-			cleared = cmp.Or(shard.Jobs[lease], &job{}).get(key)
+	_, err = s.update(ctx, lease, key, func(r runs.Run) (_ runs.Run, err error) {
+		if cleared, err = s.endedRun(ctx, lease, key, r); err != nil {
+			return r, err
 		}
-		if cleared.Outcome == runs.Started {
-			if state, err := s.state(ctx, lease); err != nil {
-				return r, err
-			} else if state.Held && state.Token == cleared.Token {
-				return r, errs.Errorf(leases.ErrHeld, "%v: key %q is still running on %v; stop it first",
-					leases.ErrHeld, key, cleared.Owner)
-			}
+		switch lost, err := s.clearLostTime(ctx, lease, key); {
+		case err != nil:
+			return r, err
+		case cleared.Attempt > 0:
+			return runs.Run{}, s.forget(ctx, lease, cleared)
+		case lost:
+			cleared = runs.Run{Key: key, Outcome: runs.Missed, StartedAt: runs.ScheduledTime(key)}
+			return r, nil
 		}
-		lost, err := s.clearLostTime(ctx, lease, key)
+		return r, errs.Errorf(leases.ErrInvalid,
+			"no run of %q is recorded for key %q; coordd runs list shows the keys", lease, key)
+	})
+	return cleared, err
+}
+
+// endedRun returns a key's record r, or its run in the summary if r is zero. It fails if that is still running.
+func (s *Store) endedRun(ctx context.Context, lease, key string, r runs.Run) (runs.Run, error) {
+	if r.Attempt == 0 {
+		shard, err := s.loadShard(ctx, shardOf(lease))
 		if err != nil {
 			return r, err
 		}
-		if cleared = ended(cleared); cleared.Attempt == 0 && lost {
-			cleared = runs.Run{Key: key, Outcome: runs.Missed, StartedAt: runs.ScheduledTime(key)}
-			return r, nil
-		} else if cleared.Attempt == 0 {
-			return r, errs.Errorf(leases.ErrInvalid,
-				"no run of %q is recorded for key %q; coordd runs list shows the keys", lease, key)
-		}
-		// The summary goes first, because a start would restore the record from it (O7).
-		forgotten := cleared
-		if _, err := s.changeJob(ctx, lease, func(j *job) { j.forget(forgotten) }); err != nil {
-			return r, err
-		}
-		return runs.Run{}, nil
-	})
-	return cleared, err
+		r = cmp.Or(shard.Jobs[lease], &job{}).get(key)
+	}
+	if r.Outcome != runs.Started {
+		return r, nil
+	}
+	state, err := s.state(ctx, lease)
+	if err == nil && state.HeldWith(r.Token) {
+		err = errs.Errorf(leases.ErrHeld, "%v: key %q is still running on %v; stop it first",
+			leases.ErrHeld, key, r.Owner)
+	}
+	return ended(r), err
+}
+
+// forget precedes the deletion of r's record. A start would restore that from the summary (O7), and a repeated
+// result would unless the mark lists it (O11).
+func (s *Store) forget(ctx context.Context, lease string, r runs.Run) error {
+	if _, err := s.changeJob(ctx, lease, func(j *job) { j.forget(r) }); err != nil {
+		return err
+	}
+	return s.changeMark(ctx, lease, func(m *jobMark) { m.addCleared(r) })
 }
 
 // List implements runs.Backend.
@@ -375,7 +397,7 @@ func (s *Store) markInterrupted(ctx context.Context, lease string, all []runs.Ru
 	defer cancel()
 	_ = forEach(ctx, len(started), func(ctx context.Context, i int) error {
 		r := *started[i]
-		if state.Held && state.Token == r.Token {
+		if state.HeldWith(r.Token) {
 			return nil
 		}
 		var err error
@@ -406,7 +428,7 @@ func (s *Store) loadRuns(ctx context.Context, req runs.ListRequest) (found []run
 	if err := s.enterList(ctx, s.runLists, arbiterqueue.Normal); err != nil {
 		return nil, err
 	}
-	found, err = s.loadAll(ctx, req.Lease)
+	found, err = s.loadAll(ctx, req.Lease, false)
 	if s.runLists.Leave(); err != nil {
 		return nil, err
 	}
@@ -436,16 +458,18 @@ func (s *Store) loadKey(ctx context.Context, req runs.ListRequest) (found []runs
 func cursor(r runs.Run) string { return fmt.Sprintf("%015d/%s", r.StartedAt.UnixMilli(), r.Key) }
 
 // loadAll reads all of a job's records. The caller must have a place in runLists.
-func (s *Store) loadAll(ctx context.Context, lease string) (all []runs.Run, err error) {
-	var found [buckets]bucket
-	err = forEach(ctx, buckets, func(ctx context.Context, i int) (err error) {
-		found[i], err = s.load(ctx, lease, i)
+func (s *Store) loadAll(ctx context.Context, lease string, skipDamaged bool) (all []runs.Run, err error) {
+	var found [buckets][]record
+	err = forEach(ctx, buckets, func(ctx context.Context, i int) error {
+		b, err := s.load(ctx, lease, i)
+		if b.damaged && skipDamaged {
+			return nil
+		}
+		found[i] = b.Records
 		return err
 	})
-	for _, b := range found {
-		for _, r := range b.Records {
-			all = append(all, r.run())
-		}
+	for _, r := range slices.Concat(found[:]...) {
+		all = append(all, r.run())
 	}
 	return all, err
 }

@@ -99,20 +99,8 @@ func (s *Store) appendUnsaved(ctx context.Context, lease string, to []runs.Run) 
 		return nil, err
 	}
 	defer s.runLists.Leave()
-	var found [buckets][]runs.Run
-	err := forEach(ctx, buckets, func(ctx context.Context, i int) error {
-		b, err := s.load(ctx, lease, i)
-		if b.damaged {
-			return nil
-		}
-		for _, r := range b.Records {
-			if r.run().Unsaved() {
-				found[i] = append(found[i], r.run())
-			}
-		}
-		return err
-	})
-	return append(to, slices.Concat(found[:]...)...), err
+	all, err := s.loadAll(ctx, lease, true)
+	return append(to, slices.DeleteFunc(all, func(r runs.Run) bool { return !r.Unsaved() })...), err
 }
 
 func hasCompleted(all []runs.Run, key string) bool {
