@@ -73,10 +73,10 @@ func TestNewClientsDoNotEndLeases(t *testing.T) {
 	testNewClients(t, func(d *deployment, _ float64) { limitCPU(d, 0.1) }, 60, 100)
 }
 
-// Only their waiting time tells the members that they are small. At first, they count a quarter of a CPU.
+// Only their waiting time tells the members that they are small.
 func TestNewClientsDoNotEndLeasesOnABusyMachine(t *testing.T) {
 	testNewClients(t, func(d *deployment, left float64) { requestCPU(d, 0.15/left) },
-		100, 0.25*node.ClientsPerCPU*5/4)
+		100, 0.15*node.ClientsPerCPU*5/4)
 }
 
 // restrict gets the part of the machine that the clients leave.

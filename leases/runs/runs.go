@@ -63,8 +63,8 @@ type Run struct {
 	Outcome    Outcome      `json:"outcome"`
 	Token      tokens.Token `json:"token"`
 	Owner      leases.Owner `json:"owner"`
-	Attempt    uint32       `json:"attempt"`            // from 1
-	Previous   Outcome      `json:"previous,omitempty"` // Failed or Interrupted if Attempt is above 1
+	Attempt    uint32       `json:"attempt"`            // from 1; after a clear, one token does not reuse a number
+	Previous   Outcome      `json:"previous,omitempty"` // Failed or Interrupted for a retry
 	StartedAt  time.Time    `json:"started_at"`
 	FinishedAt time.Time    `json:"finished_at,omitzero"`
 	ExitCode   uint8        `json:"exit_code,omitempty"`

@@ -179,6 +179,7 @@ func TestChartLimitsClientsByTheCPURequest(t *testing.T) {
 	setting := regexp.MustCompile(`COORDD_MAX_CLIENTS\D+(\d+)`)
 	for set, want := range map[string]string{
 		"resources.requests.memory=1Gi":                           "500",
+		"resources.requests.cpu=100m":                             "80",
 		"resources.requests.cpu=1.5":                              "3000",
 		"resources.requests.cpu=2":                                "4000",
 		"resources=null":                                          "",

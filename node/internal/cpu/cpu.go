@@ -26,9 +26,6 @@ const (
 	starvedValue = 0.5
 	// minCPUs is the lowest estimate. An idle member needs about half of it.
 	minCPUs = 0.05
-	// minEarlyCPUs replaces it for the first earlySamples of a shortage. The cause may be jobs that are starting on
-	// this machine, and a member can serve hundreds of those afterwards.
-	minEarlyCPUs, earlySamples = 0.25, 30
 	// A shortage is sustained if all but maxOutliers of the last window samples show it.
 	window, maxOutliers = 10, 2
 	sampleInterval      = time.Second
@@ -63,7 +60,6 @@ type Monitor struct {
 	mu        sync.Mutex      // guards the fields below
 	samples   [window]float64 // newest first
 	available float64
-	short     int // samples since the shortage became sustained
 	relaxed   int // samples for which half the wait still counts as starvation
 }
 
@@ -122,9 +118,5 @@ func (m *Monitor) record(elapsed, used, waited time.Duration) {
 	m.samples[0] = cpus
 	sorted := m.samples
 	slices.Sort(sorted[:])
-	if m.available = sorted[window-1-maxOutliers]; m.available == m.limit {
-		m.short = 0
-	} else if m.short++; m.short <= earlySamples {
-		m.available = min(m.limit, max(m.available, minEarlyCPUs))
-	}
+	m.available = sorted[window-1-maxOutliers]
 }

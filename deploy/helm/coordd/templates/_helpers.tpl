@@ -87,5 +87,9 @@ resources: {requests: {cpu: 50m, memory: 64Mi}, limits: {cpu: 500m, memory: 128M
 {{- range .Values.extraEnv }}
 {{- if eq .name "COORDD_MAX_CLIENTS" }}{{ $cpu = "" }}{{ end }}
 {{- end }}
-{{- with $cpu }}{{ mulf (trimSuffix "m" .) (ternary 2 2000 (hasSuffix "m" .)) | int }}{{ end }}
+{{- with $cpu }}
+{{- $n := mulf (trimSuffix "m" .) (ternary 2 2000 (hasSuffix "m" .)) | int }}
+{{- /* Below a quarter of a CPU, the capacity falls faster than the CPU, as it does for a member's own limit. */}}
+{{- min $n (max 20 (div (mul $n $n) 500)) }}
+{{- end }}
 {{- end }}

@@ -360,10 +360,11 @@ const runMark = o => el(`span.run.${o.name}.${o.tone}`, o.symbol);
 // Only a strip's latest run is a tab stop. The arrow keys reach the others.
 function runCell(r, latest) {
   const took = r.finished_at_unix_ms > 0 && `took ${duration(r.finished_at_unix_ms - r.started_at_unix_ms)}`;
+  const isRetry = r.previous !== "RUN_OUTCOME_UNSPECIFIED";
   const lines = [
     `Key ${r.key}`,
     join(`${is(r, "missed") ? "Due" : "Started"} ${dateTime(r.started_at_unix_ms)}`, took),
-    r.attempt > 0 && join(`Attempt ${r.attempt}`, r.attempt > 1 && `previous: ${outcome({ outcome: r.previous }).name}`),
+    r.attempt > 0 && join(`Attempt ${r.attempt}`, isRetry && `previous: ${outcome({ outcome: r.previous }).name}`),
     join(r.owner?.label, r.owner?.host, r.owner?.site),
   ].filter(Boolean);
   const cell = keyed(r.key, runMark(outcome(r)));
