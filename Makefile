@@ -29,8 +29,8 @@ SCENARIOS := ./tests/nodetest
 # Scenarios are slow with the race detector, so CI runs those with the most concurrency.
 # A process then uses only one core, so two run at once.
 RACE_SCENARIOS := Safe EveryAuthorityChange|JobsSurviveSiteLoss|RollingRestart|TopicDelivers|WatchDelivers
-# These have hundreds of clients, and are too slow for the fast tier.
-LARGE_SCENARIOS := ReconnectStorm|LeaveStrandedSite|LostOnlyTheLeader
+# These are too slow for the fast tier.
+LARGE_SCENARIOS = $(shell awk '/^func Test/ {name = $$2} /^\tlarge/ {print name}' $(SCENARIOS)/*_test.go | grep -o '^Test\w*' | paste -sd '|' -)
 # The race detector has nothing to check in these.
 NO_RACE := ./tests/arch ./tests/deploytest
 OTHERS = $(filter-out $(shell go list $(REALTIME) $(PROCESSES) $(GUARDS) $(SCENARIOS) $(NO_RACE)),$(shell go list ./...))
@@ -86,9 +86,10 @@ man: ## generate the man pages into bin/man
 demo: ## show a job that survives the loss of a cloud
 	@go run ./examples/site-loss
 
+# The slowest package goes first, so that it uses the CPU while others wait.
 .PHONY: test
 test: ## run the fast tests (needs only Go)
-	$(STEP) 'fast tests' $(GOTEST) -vet=off ./...
+	$(STEP) 'fast tests' $(GOTEST) -vet=off $(SCENARIOS) ./...
 
 # Property tests use a fixed seed here, so that a result can be reproduced. Soak draws new ones.
 .PHONY: ci
@@ -119,7 +120,7 @@ test-integration: export COORDD_TIER := integration
 test-integration: ## test every module with the race detector, real processes and real stores
 	$(STEP) 'race detector' $(RACE_ENV) $(GOTEST) $(RACE) $(OTHERS)
 	$(STEP) 'scenarios with the race detector' $(RACE_ENV) xargs -n 1 -P 2 $(GOTEST) $(RACE) $(SCENARIOS) -run <<<'$(RACE_SCENARIOS)'
-	$(STEP) 'large scenarios' $(GOTEST) -vet=off -count=1 -run '$(LARGE_SCENARIOS)' $(SCENARIOS)
+	$(STEP) 'large scenarios' $(GOTEST) -vet=off -count=1 -run '^($(LARGE_SCENARIOS))$$' $(SCENARIOS)
 	$(STEP) 'real clocks' $(RACE_ENV) $(GOTEST) $(RACE) -p 1 $(REALTIME)
 	$(STEP) 'members with the race detector' $(RACE_ENV) $(GOTEST) $(RACE) -run '$(RACE_PROCESSES)' $(PROCESSES)
 	$(STEP) 'real processes' $(GOTEST) -vet=off -count=1 -timeout 30m -skip '$(RACE_PROCESSES)' $(PROCESSES)

@@ -17,6 +17,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 )
 
@@ -281,6 +282,7 @@ func TestHistoriesAreLinearizable(t *testing.T) {
 
 // Random histories find most rules. rules_test.go has the others.
 func TestDisabledRulesBreakLinearizability(t *testing.T) {
+	race.SkipSlow(t)
 	for name, tt := range map[string]struct {
 		rule     rules.Rule
 		scenario string

@@ -7,6 +7,7 @@ import (
 	"time"
 	_ "time/tzdata"
 
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -55,6 +56,7 @@ func TestNext(t *testing.T) {
 
 // These zones change by half an hour, at midnight, and in both hemispheres.
 func TestDailyJobHasOneKeyPerDayInEveryZone(t *testing.T) {
+	race.SkipSlow(t)
 	for _, zone := range strings.Fields(
 		"America/New_York Australia/Lord_Howe America/Santiago America/Havana Africa/Cairo",
 	) {

@@ -28,7 +28,7 @@ var (
 )
 
 func TestApplicationsCanImportEachModule(t *testing.T) {
-	tier.Require(t, tier.Integration)
+	tier.Require(t, tier.Soak)
 	proxy := t.TempDir()
 	for _, dir := range published {
 		publish(t, proxy, dir)

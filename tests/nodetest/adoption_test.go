@@ -309,6 +309,7 @@ func throughTakeover(c *Cluster, held []*Hold) {
 }
 
 func TestAdoptionSurvivesLeaderCrashAtEachStep(t *testing.T) {
+	large(t)
 	for _, d := range adoptionCrashes {
 		t.Run(d.name, func(t *testing.T) {
 			explore(t, scenario{

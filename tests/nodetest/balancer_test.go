@@ -15,7 +15,7 @@ import (
 
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/timing"
-	"github.com/coordd/coordd/internal/testing/tier"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 )
@@ -80,7 +80,7 @@ func TestHolderOutlivesItsOnlyAddress(t *testing.T) {
 
 // The job connects while one site is outside the Raft group, and later needs that site.
 func TestJobDiscoversExcludedMembers(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	explore(t, scenario{config: TwoSites(), cost: 10, run: func(c *Cluster) {
 		first, second := c.LeaderSite()
 		c.KillSite(first)
@@ -101,7 +101,7 @@ func TestJobDiscoversExcludedMembers(t *testing.T) {
 // The balancer sends each client to the lost site many times in a row. If it chose at random, the chance of that
 // would halve with each.
 func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	strand := func(c *Cluster, site string) { // its members still respond to the balancer
 		rest := slices.DeleteFunc([]int{0, 1, 2, 3}, func(i int) bool { return c.cfg.Sites[i] == site })
 		c.Partition(c.nodes(c.NodesAt(site)...), c.nodes(rest...))
@@ -151,6 +151,7 @@ func TestJobsBehindBalancerSurviveSiteLoss(t *testing.T) {
 
 // The session is forwarded from the site without the leader. Only one dial ever reaches the other site.
 func TestStandbyIsKeptThroughABalancer(t *testing.T) {
+	large(t)
 	for _, balancers := range []int{1, 2} {
 		t.Run(fmt.Sprint(balancers), func(t *testing.T) {
 			explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {
@@ -182,8 +183,8 @@ func TestStandbyIsKeptThroughABalancer(t *testing.T) {
 // A site has lost the others and cannot take over, but the balancer still reaches it. With many
 // clients, each new connection is as likely to lead there as to a survivor, and members queue them.
 func TestJobsBehindBalancerLeaveStrandedSite(t *testing.T) {
-	tier.Require(t, tier.Integration) // see LARGE_SCENARIOS in the Makefile
-	skipUnderRace(t)
+	large(t)
+	race.SkipSlow(t)
 	threeSites := TwoSites()
 	threeSites.Nodes, threeSites.Sites = 5, append(threeSites.Sites, "c")
 	for name, config := range map[string]Config{"without the arbiter": TwoSites(), "in the minority": threeSites} {
@@ -211,8 +212,8 @@ func TestJobsBehindBalancerLeaveStrandedSite(t *testing.T) {
 
 // The follower still reaches a majority, so it could expect an election and queue its clients.
 func TestJobsLeaveAFollowerThatHasLostOnlyTheLeader(t *testing.T) {
-	tier.Require(t, tier.Integration) // see LARGE_SCENARIOS in the Makefile
-	skipUnderRace(t)
+	large(t)
+	race.SkipSlow(t)
 	explore(t, scenario{cost: 30, oneStore: true, run: func(c *Cluster) {
 		jobs, leader := c.startBalancedJobs("", 300), c.Leader()
 		c.Partition(c.nodes(leader), c.nodes((leader+1)%c.Size()))

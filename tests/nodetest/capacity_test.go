@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/timing"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -252,7 +253,7 @@ func (l *loadTest) failover() error {
 }
 
 func TestHandoverThroughQueuedArbiterLosesNoLease(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	const ttl = 30 * time.Second
 	for seed := range tier.Seeds(t, 1, 20) {
@@ -267,7 +268,7 @@ func TestHandoverThroughQueuedArbiterLosesNoLease(t *testing.T) {
 }
 
 func TestHandoverIsRefusedIfArbiterIsTooSlow(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	runLoadTest(t, 0, leases.DefaultShards, tier.Size(30, 150), func(l *loadTest) {
 		l.hold(tier.Size(100, 1000), 4, leases.DefaultTTL, 0, 1, 2, 3)
@@ -325,7 +326,7 @@ func TestSteadyFallbackLimitsWrites(t *testing.T) {
 }
 
 func TestTakeoverAndFailbackLoseNoLease(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	runLoadTest(t, 0, leases.DefaultShards, unlimited, func(l *loadTest) {
 		lost, other := l.LeaderSite()
@@ -343,7 +344,7 @@ func TestTakeoverAndFailbackLoseNoLease(t *testing.T) {
 }
 
 func TestOverloadRejectsGrantsAndKeepsLeases(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	t.Run("queued", func(t *testing.T) { testOverload(t, false) })
 	t.Run("throttled", func(t *testing.T) {
@@ -379,7 +380,7 @@ func testOverload(t *testing.T, throttle bool) {
 
 // Each of these calls uses the same arbiter as the renewals in fallback mode.
 func TestReadersEndNoLease(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	type call func(ctx context.Context, n *node.Node, i int) error
 	readJobState := func(ctx context.Context, n *node.Node, i int) (err error) {
@@ -445,7 +446,7 @@ func TestReadersEndNoLease(t *testing.T) {
 
 // In a partition, both sites write every shard. That is the most that a takeover asks of the stores.
 func TestListsGiveWayToATakeover(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	const rate = 400 // the least in docs/reference/capacity.md
 	explore(t, scenario{config: ThreeClouds(), cost: 50, run: func(c *Cluster) {
 		var listed atomic.Int64
@@ -517,7 +518,7 @@ func TestLoadOnThreeStoresLosesNoLease(t *testing.T) {
 
 // While failbacks fail, each member forms a group of its own. They must not all test the arbiter at once.
 func TestFailbackAfterFailedAttemptsNeedsLittleCapacity(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	runLoadTest(t, 0, leases.DefaultShards, 100, func(l *loadTest) {
 		l.hold(4, 2, leases.DefaultTTL, 0, 1)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 )
@@ -24,7 +25,8 @@ func (l *loadTest) enterFallback() {
 
 // These are the limits in docs/reference/capacity.md. The leases use every shard.
 func TestDegradedArbiterStopsNoJob(t *testing.T) {
-	skipUnderRace(t)
+	large(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	cfg := TwoSites()
 	cfg.Policy = twoRules
@@ -84,7 +86,7 @@ func TestDegradedArbiterStopsNoJob(t *testing.T) {
 }
 
 func TestSlowerArbiterEndsNoShortLease(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	const ttl = 5 * time.Second
 	cfg := TwoSites()
@@ -119,7 +121,7 @@ func (s impatientSession) Info() leases.Info {
 }
 
 func TestCongestionDelaysNoRenewalBeyondItsTimeout(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	runLoadTest(t, 0, leases.DefaultShards, unlimited, func(l *loadTest) {
 		l.enterFallback()
@@ -137,6 +139,7 @@ func TestCongestionDelaysNoRenewalBeyondItsTimeout(t *testing.T) {
 
 // A client waits for a slow arbiter, but not for a node that cannot renew.
 func TestHolderLeavesAFailedNodeAtASlowArbiter(t *testing.T) {
+	large(t)
 	t.Parallel()
 	const roundTrip = 300 * time.Millisecond
 	for name, fail := range map[string]func(l *loadTest){
@@ -175,7 +178,7 @@ func TestHolderLeavesAFailedNodeAtASlowArbiter(t *testing.T) {
 
 // A scheduler may skip a job whose lease is held, so a free one must not look like that.
 func TestWaiterIsNotToldThatAFreeNameIsHeld(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	runLoadTest(t, 0, leases.DefaultShards, 100, func(l *loadTest) {
 		l.enterFallback()
@@ -203,7 +206,8 @@ func TestWaiterIsNotToldThatAFreeNameIsHeld(t *testing.T) {
 
 // A failing cloud often drops some requests too. Without the lost provider's store, every call needs both others.
 func TestLostRequestsStopNoJobWhenAProviderIsLost(t *testing.T) {
-	skipUnderRace(t)
+	large(t)
+	race.SkipSlow(t)
 	explore(t, scenario{config: ThreeClouds(), cost: 4, run: func(c *Cluster) {
 		lost, other := c.LeaderSite()
 		jobs := c.startJobs(other, 100)

@@ -64,6 +64,7 @@ func (c *Cluster) hold(k *Client, name string) *Hold {
 }
 
 func TestDelegatedNamesAreSafeUnderFaults(t *testing.T) {
+	large(t)
 	const ttl = 2 * time.Second
 	var direct directCounts
 	explore(t, scenario{

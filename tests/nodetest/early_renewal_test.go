@@ -10,6 +10,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 )
@@ -30,7 +31,7 @@ func secondFault() scenario {
 }
 
 func TestJobsSurviveASecondFaultDuringATakeover(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	explore(t, secondFault())
 }
 

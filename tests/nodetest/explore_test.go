@@ -47,12 +47,10 @@ func seeds(t *testing.T) uint64 {
 // searchLimit is the number of seeds to try when looking for a particular outcome.
 const searchLimit = 50
 
-// skipUnderRace skips tests that are slow under the race detector and add no new concurrency.
-func skipUnderRace(t *testing.T) {
+// large keeps a slow test out of the fast tier. The Makefile finds these calls, so each must be in a test function.
+func large(t *testing.T) {
 	t.Helper()
-	if race.Enabled {
-		t.Skip("too slow with the race detector; runs in make test")
-	}
+	tier.Require(t, tier.Integration)
 }
 
 // play runs a scenario in virtual time.
@@ -126,7 +124,7 @@ func (s scenario) replicated() scenario {
 // requireViolation checks that the scenario detects a disabled rule. It starts at a seed known to
 // do so. A seed does not fix goroutine scheduling, so it continues with further seeds if necessary.
 func requireViolation(t *testing.T, s scenario, off rules.Rule, first uint64) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	for seed := first; seed < first+searchLimit; seed++ {
 		c := s.play(t, seed, rules.Without(off))

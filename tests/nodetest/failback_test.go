@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -50,7 +51,8 @@ func slowBy(d time.Duration) func(faulty.Call) time.Duration {
 }
 
 func TestFailbackCostsNoLease(t *testing.T) {
-	skipUnderRace(t)
+	large(t)
+	race.SkipSlow(t)
 	lose := func(c *Cluster, jobs []*Job) { c.deleteUnusedShard(c.Root(), jobs) }
 	slow := func(c *Cluster, _ []*Job) { c.delayArbiter(slowBy(1100 * time.Millisecond)) }
 	stall := func(c *Cluster, _ []*Job) {
@@ -140,7 +142,7 @@ func TestFailbackCostsNoLease(t *testing.T) {
 func (c *Cluster) owner() int { return int(c.Root().Owner.Node[1] - '1') }
 
 func TestSlowArbiterAllowsBootstrapAndForcedFailback(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	bubble.Test(t, func(t *testing.T) {
 		var delay atomic.Int64
 		cfg := TwoSites()
@@ -170,7 +172,7 @@ func TestSlowArbiterAllowsBootstrapAndForcedFailback(t *testing.T) {
 }
 
 func TestRaftModeNoticesLostShard(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	bubble.Test(t, func(t *testing.T) {
 		cfg := arbiterConfig()
 		cfg.Arbiter.Shards.Count = 4
@@ -191,7 +193,7 @@ func TestRaftModeNoticesLostShard(t *testing.T) {
 
 // The jobs share shards, so the end of the partition also moves renewals to other members.
 func TestFailbackWithDistantStores(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	bubble.Test(t, func(t *testing.T) {
 		cfg := ThreeClouds()
 		cfg.Arbiter.Shards.Count = 8

@@ -6,11 +6,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 )
 
 func TestIdleConnectionsDoNotEndLeases(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	explore(t, scenario{cost: 10, run: func(c *Cluster) {
 		before := c.StartJob("before", ClientConfig{})
 		ctx, stop := context.WithCancel(c.t.Context())

@@ -9,12 +9,13 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 )
 
 // Grants at a member near the arbiter make the distant members lose every CAS.
 func TestJobsSurviveBusyLockInTheirShard(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	cfg := TwoSites()
 	cfg.Arbiter.Shards.Count = 1

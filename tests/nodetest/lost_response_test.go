@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 )
@@ -47,7 +48,7 @@ func TestLeaseSurvivesFaultAtEachArbiterStep(t *testing.T) {
 			}
 			t.Run(fmt.Sprintf("%s/%v", step, kind), func(t *testing.T) {
 				if kind != faulty.LostResponse {
-					skipUnderRace(t)
+					race.SkipSlow(t)
 				}
 				t.Parallel()
 				lost := false

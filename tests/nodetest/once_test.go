@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/transport"
@@ -81,7 +82,7 @@ func TestRunRecordsSurviveTheLossOfEveryMember(t *testing.T) {
 }
 
 func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for _, lost := range []string{"coordd/", "/shard/0000"} {
 		bubble.Test(t, func(t *testing.T) {
 			c := New(t, arbiterConfig())
@@ -146,6 +147,7 @@ func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
 }
 
 func TestRunOnceOutlastsArbiterOutages(t *testing.T) {
+	large(t)
 	bubble.Test(t, func(t *testing.T) {
 		c := New(t, arbiterConfig())
 		var logged strings.Builder

@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
@@ -60,7 +61,8 @@ func leadersSite(c *Cluster, leaderSite, other string) ([]int, string) {
 }
 
 func TestJobsSurviveMembersThatAcceptNoConnections(t *testing.T) {
-	skipUnderRace(t)
+	large(t)
+	race.SkipSlow(t)
 	leader := func(c *Cluster, _, other string) ([]int, string) { return []int{c.Leader()}, other }
 	noArbiter := TwoSites()
 	noArbiter.Arbiter = nil
@@ -82,7 +84,7 @@ func TestLeaderThatAcceptsNoConnectionsMustBeIgnored(t *testing.T) {
 
 // Clients still reach the leader, and nothing could replace it.
 func TestLeaderIsNotIgnoredWithoutAWritableArbiter(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for name, readable := range map[string]bool{"down": false, "read-only": true} {
 		t.Run(name, func(t *testing.T) {
 			explore(t, scenario{config: TwoSites(), cost: 6, oneStore: true, run: func(c *Cluster) {
@@ -113,7 +115,7 @@ func (n dialHook) Dial(ctx context.Context, addr string) (net.Conn, error) {
 }
 
 func TestLeaderBehindAProxyWithoutBackendIsIgnored(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for name, serve := range map[string]func(net.Conn){
 		"closes":     func(conn net.Conn) { conn.Close() },
 		"drops data": func(conn net.Conn) { _, _ = io.Copy(io.Discard, conn) },
@@ -140,7 +142,7 @@ func TestLeaderBehindAProxyWithoutBackendIsIgnored(t *testing.T) {
 }
 
 func TestSlowLeaderIsNotIgnored(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	cfg, leader := proxiedLeader()
 	scenario{config: cfg, run: func(c *Cluster) {
@@ -204,7 +206,7 @@ func (c proxiedConn) Write(b []byte) (int, error) {
 
 // Slow dials make each side of a partition ignore the other when it heals.
 func TestMembersDoNotIgnoreEachOtherPermanently(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	cfg := TwoSites()
 	cfg.Configure = func(cfg *node.Config) {
 		cfg.Network = dialHook{

@@ -12,6 +12,7 @@ import (
 
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -86,7 +87,8 @@ func (c *Cluster) splitSites() map[string]siteLoad {
 func (c *Cluster) inRaftMode() bool { return c.Root().Mode == authority.Raft }
 
 func TestPartitionedSitesRecoverWhenOneDies(t *testing.T) {
-	skipUnderRace(t)
+	large(t)
+	race.SkipSlow(t)
 	for _, tt := range []struct {
 		lost, kept string
 		disks      bool
@@ -126,7 +128,7 @@ func TestHealedPartitionKeepsTheRaftGroup(t *testing.T) {
 }
 
 func TestExcludedSiteTakesOverAfterForcedFailback(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	explore(t, scenario{config: TwoSites(), cost: 10, run: func(c *Cluster) {
 		loads := c.splitSites()
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
@@ -149,7 +151,7 @@ func TestExcludedSiteTakesOverAfterForcedFailback(t *testing.T) {
 }
 
 func TestArbiterOutageAfterFollowerDeath(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for _, disks := range []bool{true, false} {
 		t.Run(fmt.Sprint("disks=", disks), func(t *testing.T) {
 			cfg := TwoSites()

@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/proof"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -71,7 +72,7 @@ func (c *Cluster) impersonate(at int, h *Hold, former leases.Proof) {
 
 // The holder's one proof works at every member and in every mode, and nothing else does.
 func TestPublicTokenIsNotACredential(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	explore(t, scenario{config: unadopted(), cost: 20, run: func(c *Cluster) {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
 		defer cancel()

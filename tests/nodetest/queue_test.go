@@ -192,5 +192,6 @@ func TestWaitersAreGrantedInFIFOOrder(t *testing.T) { explore(t, longQueue) }
 func TestLongQueueNeedsFIFO(t *testing.T)           { requireViolation(t, longQueue, rules.FIFO, 0) }
 
 func TestLongQueueNeedsFirstDeadline(t *testing.T) {
+	large(t)
 	requireViolation(t, longQueue, rules.FirstDeadline, 4)
 }

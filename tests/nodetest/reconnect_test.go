@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/timing"
-	"github.com/coordd/coordd/internal/testing/tier"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 )
@@ -113,8 +113,8 @@ func TestFollowerReplicatesAtOnceAfterALongOutage(t *testing.T) {
 
 // One handshake for each client takes 6 s in all, as with 2,000 clients on two cores.
 func TestJobsSurviveReconnectStorm(t *testing.T) {
-	tier.Require(t, tier.Integration) // see LARGE_SCENARIOS in the Makefile
-	skipUnderRace(t)
+	large(t)
+	race.SkipSlow(t)
 	const clients, cost = 200, 30 * time.Millisecond
 	for name, tc := range map[string]struct {
 		fault func(c *Cluster, leaderSite string)

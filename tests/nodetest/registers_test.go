@@ -9,10 +9,12 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/race"
 )
 
 func TestRecoveryAfterRootIsDeleted(t *testing.T) {
-	skipUnderRace(t)
+	large(t)
+	race.SkipSlow(t)
 	for name, tt := range map[string]struct {
 		keys     []string
 		restarts int
@@ -67,7 +69,7 @@ func TestRecoveryAfterRootIsDeleted(t *testing.T) {
 }
 
 func TestLostShardDoesNotEndLeasesInOtherShards(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	bubble.Test(t, func(t *testing.T) {
 		c := New(t, arbiterConfig())
 		kept := c.mustAcquire("keeper", "kept", 10*time.Second)

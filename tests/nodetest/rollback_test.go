@@ -15,13 +15,14 @@ import (
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/testing/backuptest"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node"
 )
 
 // These members keep floors only in memory, so after a rolling restart they know only what they have copied.
 func TestRestoredTableRepeatsNoKeyAfterEveryMemberRestarts(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	bubble.Test(t, func(t *testing.T) {
 		cfg := arbiterConfig()
 		cfg.Disks = true
@@ -53,7 +54,7 @@ func TestRestoredTableRepeatsNoKeyAfterEveryMemberRestarts(t *testing.T) {
 
 // An operator continues with a new table at one site, although the other site and the old table still work.
 func TestOldTableStopsServingWhenItsMembersMeetARecoveredOne(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	bubble.Test(t, func(t *testing.T) {
 		c := New(t, arbiterConfig())
 		old, moved := []int{0, 1}, []int{2, 3}
@@ -91,7 +92,7 @@ func TestOldTableStopsServingWhenItsMembersMeetARecoveredOne(t *testing.T) {
 
 // The restored table responds sooner than the members that know better.
 func TestRestartedMemberGrantsNothingFromARestoredTable(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	bubble.Test(t, func(t *testing.T) {
 		cfg := arbiterConfig()
 		cfg.Disks, cfg.Sites = true, []string{"a", "a", "a", "b"}

@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/timing"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -34,7 +35,7 @@ func TestJobsSurviveSiteLoss(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			if !s.leader || !s.silent {
-				skipUnderRace(t)
+				race.SkipSlow(t)
 			}
 			explore(t, scenario{config: TwoSites(), run: s.run, cost: 3})
 		})
@@ -116,7 +117,8 @@ func (c *Cluster) timeGrant(k *Client, name string, delay time.Duration) <-chan 
 }
 
 func TestSlowArbiterCallsCauseNoTakeover(t *testing.T) {
-	skipUnderRace(t)
+	large(t)
+	race.SkipSlow(t)
 	explore(t, scenario{config: TwoSites(), cost: 10, run: func(c *Cluster) {
 		var mu sync.Mutex // guards random
 		random := rand.New(rand.NewPCG(c.Rand.Uint64(), 0))

@@ -15,6 +15,7 @@ import (
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -188,7 +189,7 @@ func TestStartLeavesMembersWithASlowLink(t *testing.T) {
 }
 
 func TestMemberWithASlowLinkLeavesRenewalsToTheOthers(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	explore(t, scenario{config: ThreeClouds(), cost: 10, run: func(c *Cluster) {
 		lost, other := c.LeaderSite()
 		slow := c.NodesAt(other)[0]
@@ -215,7 +216,8 @@ func TestMemberWithASlowLinkLeavesRenewalsToTheOthers(t *testing.T) {
 
 // All stores are far away, and the holders have no early renewals.
 func TestJobsSurviveAMemberThatFailsDuringATakeover(t *testing.T) {
-	skipUnderRace(t)
+	large(t)
+	race.SkipSlow(t)
 	const victim = 3
 	cfg := ThreeClouds()
 	for i := range cfg.Stores {
@@ -246,7 +248,7 @@ func TestJobsSurviveAMemberThatFailsDuringATakeover(t *testing.T) {
 
 // The first write of a register needs more requests than later ones, both in a bootstrap and in a takeover.
 func TestNewClusterWithDistantStoresSurvivesASiteLoss(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	cfg := ThreeClouds()
 	for i := range cfg.Stores {
 		cfg.Stores[i].Near, cfg.Stores[i].Far = 500*time.Millisecond, 500*time.Millisecond

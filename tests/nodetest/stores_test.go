@@ -15,6 +15,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/protocol/timing"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
@@ -50,7 +51,7 @@ func (c *Cluster) waitRedundant() {
 }
 
 func TestJobsSurviveTheLossOfAnyProvider(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for name, tt := range map[string]struct{ leader, third, silent, wiped bool }{
 		"the leader's is killed and comes back empty": {leader: true, wiped: true},
 		"the leader's is cut off":                     {leader: true, silent: true},
@@ -174,7 +175,7 @@ func TestRollingRestartWhileAStoreIsDown(t *testing.T) {
 
 // With a store in each of two clouds, an operator continues at site b. Site a must not serve until it rejoins.
 func TestContinueWithOneOfTwoStores(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	cfg := ThreeClouds()
 	cfg.Stores = cfg.Stores[:2]
 	explore(t, scenario{config: cfg, cost: 3, run: func(c *Cluster) {
@@ -212,7 +213,7 @@ func TestContinueWithOneOfTwoStores(t *testing.T) {
 }
 
 func TestSimultaneousStartOnSlowStores(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	cfg := ThreeClouds()
 	for i := range cfg.Stores {
@@ -232,7 +233,7 @@ func TestSimultaneousStartOnSlowStores(t *testing.T) {
 
 // The survivors both write the shards during a takeover, and must not keep refusing each other's ballots.
 func TestTakeoverThroughADistantStore(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	cfg := ThreeClouds()
 	for i := range cfg.Stores {
 		cfg.Stores[i].Far = 150 * time.Millisecond // the limit of coordd arbiter check

@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/timing"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -139,7 +140,8 @@ func outageAfterCrash(afterElection bool) scenario {
 }
 
 func TestJobsSurviveFailuresInQuickSuccession(t *testing.T) {
-	skipUnderRace(t)
+	large(t)
+	race.SkipSlow(t)
 	for name, s := range map[string]scenario{
 		"a provider flaps":           flap((*Cluster).loseProvider),
 		"the link between two flaps": flap((*Cluster).PartitionSite),
@@ -174,7 +176,8 @@ func (s *Store) limitRate(perSecond time.Duration) {
 
 // The survey takes about 8 s here. The first renewals must not queue behind its writes.
 func TestJobsSurviveASurveyOnBusyStores(t *testing.T) {
-	skipUnderRace(t)
+	large(t)
+	race.SkipSlow(t)
 	explore(t, scenario{config: ThreeClouds(), run: func(c *Cluster) {
 		lost, other := c.LeaderSite()
 		jobs := c.startJobs(other, 20)
@@ -194,7 +197,7 @@ func TestJobsSurviveASurveyOnBusyStores(t *testing.T) {
 
 // While the arbiter rejects writes, only the current leader can serve (V29).
 func TestLeaderStaysWhileArbiterIsReadOnly(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for name, prefix := range map[string]string{"every key": "", "the root register": authority.RootKey("coordd")} {
 		t.Run(name, func(t *testing.T) {
 			explore(t, scenario{config: TwoSites(), cost: 3, oneStore: true, run: func(c *Cluster) {
@@ -220,7 +223,7 @@ func TestLeaderStaysWhileArbiterIsReadOnly(t *testing.T) {
 
 // The successor proves in time that it can write, although its first heartbeat takes several round trips.
 func TestLeaderThatCannotWriteIsReplaced(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for name, fail := range map[string]func(c *Cluster, leader, follower int){
 		"a follower is down": func(c *Cluster, leader, follower int) {
 			c.rejectWrites(leader)

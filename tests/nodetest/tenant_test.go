@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
@@ -184,7 +185,7 @@ func (l *loadTest) startTenants(callers int, call tenantCall, nodes ...int) (sto
 
 // The arbiter has little more than the least capacity that the docs allow.
 func TestTenantStopsNoOtherJobInFallbackMode(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	cfg := TwoSites()
 	cfg.Policy = twoRules

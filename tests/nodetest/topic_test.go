@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -123,7 +124,7 @@ func TestTopicDeliversOnceAcrossPartition(t *testing.T) {
 // Each side of a partition fills the topic, so they later discard different messages. A reader at
 // any node must still receive every message that some node retains.
 func TestSubscriberGetsMessagesRetainedByPeers(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	explore(t, scenario{config: twoSites(), cost: 100, run: func(c *Cluster) {
 		c.waitSynced()
 		c.Partition([]string{"n1", "n2"}, []string{"n3"})

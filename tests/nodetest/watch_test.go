@@ -18,6 +18,7 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node"
@@ -393,7 +394,7 @@ func watching(corrupt func(leases.Batch) leases.Batch) scenario {
 func TestWatchDeliversEveryChangeInOrder(t *testing.T) { explore(t, watched) }
 
 func TestMirrorDetectsCorruptedWatch(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	t.Parallel()
 	for desc, corrupt := range map[string]func(leases.Batch) leases.Batch{
 		"a change is lost": func(b leases.Batch) leases.Batch {

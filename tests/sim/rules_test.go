@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 )
 
 // ruleCase specifies a run in which an invariant breaks if one rule is disabled.
@@ -202,7 +203,7 @@ func (n *ruleCase) config(set rules.Set, seed uint64) Config {
 
 // Each run must break its invariant with the rule disabled, and pass with the rule enabled.
 func TestDisabledRulesBreakInvariants(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for _, n := range ruleCases {
 		t.Run(n.name, func(t *testing.T) {
 			seed := n.search(t)

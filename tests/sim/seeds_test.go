@@ -13,13 +13,6 @@ import (
 	"github.com/coordd/coordd/internal/testing/tier"
 )
 
-func skipUnderRace(t *testing.T) {
-	t.Helper()
-	if race.Enabled {
-		t.Skip("single goroutine; runs without the race detector")
-	}
-}
-
 // seeds returns the range in COORDD_SIM_SEEDS, such as 1-20000, or the tier's default.
 func seeds(t *testing.T) (from, to uint64) {
 	t.Helper()
@@ -136,7 +129,7 @@ func TestSeeds(t *testing.T) {
 
 // In these runs an operator raises the epoch by up to 7 instead of each bump.
 func TestEpochRaisesKeepInvariants(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	var total Counts
 	for seed := range uint64(120) {
 		p := *profileOf(seed)
@@ -153,7 +146,7 @@ func TestEpochRaisesKeepInvariants(t *testing.T) {
 }
 
 func TestRunsAreDeterministic(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for seed := range uint64(24) {
 		cfg := Config{Seed: seed, Profile: profileOf(seed), Tracing: true}
 		one, two := Run(cfg), Run(cfg)
@@ -179,7 +172,7 @@ func TestNodeRejoinsAfterManyWipes(t *testing.T) {
 }
 
 func TestShrinkShortensFailingSchedule(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	cfg := Config{Profile: profiles["mixed"], Rules: rules.Without(rules.TakeoverWait)}
 	for ; Run(cfg).Violation == nil; cfg.Seed++ {
 	}

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 )
@@ -84,7 +85,7 @@ func crash(w *simulation, p *process) {
 }
 
 func TestCausalDeliverySurvivesFaults(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	messages := tier.Size(4000, 10000)
 	for seed := range tier.Seeds(t, 1, 3) {
 		w := scenario{seed: seed, messages: messages}.run()
@@ -130,7 +131,7 @@ func (w *simulation) report(t *testing.T, seed uint64) {
 }
 
 func TestSimulationDetectsEachDisabledRule(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	const (
 		waits     = "neither delivered nor missed"
 		order     = "depends on"

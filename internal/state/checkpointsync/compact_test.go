@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -178,7 +179,7 @@ func (w *cluster) finish() {
 }
 
 func TestCompactionRemovesGarbageUnderChurn(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for seed := range tier.Seeds(t, 1, 3) {
 		w := churn(t, seed, 200, nil)
 		var removed []string
@@ -195,7 +196,7 @@ func TestCompactionRemovesGarbageUnderChurn(t *testing.T) {
 
 // Each case disables a rule or breaks an assumption, and must lose or resurrect a version.
 func TestCompactionFailsWithoutEachRule(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for _, c := range []struct {
 		name string
 		set  func(*cluster)

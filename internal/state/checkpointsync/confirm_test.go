@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -323,7 +324,7 @@ func TestReplacingAllMembersLosesNoWrites(t *testing.T) {
 }
 
 func TestReplacingMembersFailsWithoutEachRule(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for name, without := range map[string]rules.Set{
 		"resync after removal":       rules.Without(rules.MembersResync),
 		"new members do not confirm": rules.Without(rules.MembersNew),

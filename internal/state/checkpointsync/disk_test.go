@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -134,7 +135,7 @@ func (s *workload) runBlackouts() {
 }
 
 func TestConfirmedWritesSurviveFullOutage(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	reads, confirmed := 0, 0
 	for seed := range tier.Seeds(t, 40, 300) {
 		s := newDurable(t, seed, func(*cluster) {})
@@ -177,7 +178,7 @@ func TestFullOutageLosesWritesWithoutEachRule(t *testing.T) {
 
 // Across restarts from disk, deleted keys must not reappear and garbage must be removed.
 func TestCompactionIsPersisted(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for seed := range tier.Seeds(t, 1, 3) {
 		w := churn(t, seed, 150, (*cluster).enableDisks)
 		w.finish()
@@ -197,7 +198,7 @@ func TestCompactionIsPersisted(t *testing.T) {
 }
 
 func TestPersistedCompactionFailsWithoutEachRule(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for _, c := range []struct {
 		name string
 		set  func(*cluster)
@@ -275,7 +276,7 @@ func (s *workload) changeMembersWhileDown() {
 }
 
 func TestDisksCountAcrossMembershipChanges(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	run := func(seed uint64, without rules.Set) error {
 		s := newDurable(t, seed, func(w *cluster) { w.without = without })
 		s.changeMembersWhileDown()
@@ -319,7 +320,7 @@ func (s *workload) removeAtLostSite() {
 }
 
 func TestRemovalAtALostSiteLosesNoWrites(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	sites := [][]string{{"north", "north", "south", "south"}, {"north", "north", "south", "west"}}
 	run := func(seed uint64, without rules.Set) error {
 		s := newWorkloadWith(t, seed, func(w *cluster) { w.enableDisks(); w.without = without }, sites[seed%2]...)

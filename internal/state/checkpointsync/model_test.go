@@ -13,6 +13,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
@@ -403,7 +404,7 @@ func seeded(seed uint64, without rules.Set) *simulation {
 
 // These longer runs must exercise every kind of outcome.
 func TestStoreMatchesModelInLongRuns(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	total := map[string]int{}
 	for seed := range uint64(60) {
 		s := seeded(seed, rules.Set{})
@@ -422,7 +423,7 @@ func TestStoreMatchesModelInLongRuns(t *testing.T) {
 }
 
 func TestModelDetectsEachDisabledRule(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for name, tt := range map[string]struct {
 		without rules.Set
 		finds   string

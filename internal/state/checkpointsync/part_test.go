@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -131,7 +132,7 @@ func TestStateCanChangeBetweenParts(t *testing.T) {
 // Three partitioned members each write 15 MiB of siblings. The 45 MiB state must replicate within
 // the message limit, and a write is confirmed only after all parts arrive.
 func TestLargeStateReplicatesInParts(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	a, b, c := member("a", 0, "north"), member("b", 0, "south"), member("c", 0, "west")
 	rs := []*Replica{
 		replica("a", rules.Set{}, a, b, c), replica("b", rules.Set{}, a, b, c), replica("c", rules.Set{}, a, b, c),

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
@@ -177,7 +178,7 @@ func TestQueueForSlowPeerIsLimited(t *testing.T) {
 
 // Only a message with a single state may exceed maxBatch.
 func TestExchangeRespectsBatchSize(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	a, b := member("a", 0, "north"), member("b", 0, "south")
 	for _, initiator := range []string{"full", "empty"} {
 		ra, rb := replica("a", rules.Set{}, a, b), replica("b", rules.Set{}, a, b)

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -177,7 +178,7 @@ func (j *watermarkJob) runRandom() error {
 }
 
 func TestWatermarksPreventStaleCompleteReads(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	total := map[string]int{}
 	for seed := range tier.Seeds(t, 300, 3000) {
 		j := newWatermarkJob(t, seed, seed/4%3 > 0, rules.Set{})
@@ -241,7 +242,7 @@ func TestMemberThatRejoinsDuringPutIsNoCopy(t *testing.T) {
 }
 
 func TestWatermarksFailWithoutEachRule(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for name, tt := range map[string]struct {
 		disks, losesDisks, oncePerToken bool
 		without                         rules.Set

@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/backuptest"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -261,6 +262,7 @@ func TestRecordsAreKeptForTheirRetention(t *testing.T) {
 }
 
 func TestARunEveryMinuteFitsAndNothingIsEvictedEarly(t *testing.T) {
+	race.SkipSlow(t)
 	const perBucket = int(runs.DefaultRetention/time.Minute) / buckets * 5 / 4 // over five standard deviations
 	f, keys := newFixture(), keysOfBucket(1000)
 	long := strings.Repeat("x", leases.MaxLabel)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
@@ -151,7 +152,7 @@ func chaos(seed uint64, broken rules.Set) error {
 }
 
 func TestEachMessageIsDeliveredOrMissedOnce(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for seed := range tier.Seeds(t, 5, 25) {
 		if err := chaos(seed, rules.Set{}); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
@@ -160,7 +161,7 @@ func TestEachMessageIsDeliveredOrMissedOnce(t *testing.T) {
 }
 
 func TestSimulationIsDeterministic(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	run := func() string {
 		s := newWorkload(3, rules.Set{}, 100, false)
 		err := s.run()

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
@@ -144,7 +145,7 @@ func crashes(seed uint64, broken rules.Set) error {
 }
 
 func TestConfirmedMessagesSurviveCrashes(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	for seed := range tier.Seeds(t, 20, 200) {
 		if err := crashes(seed, rules.Set{}); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)

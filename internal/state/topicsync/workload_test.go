@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
@@ -300,7 +301,7 @@ func (u *subscriber) deliver(d Delivery) {
 }
 
 func TestCausalDeliverySurvivesPartition(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	count := tier.Size(300, 2000)
 	for _, nonAtomic := range []bool{false, true} {
 		t.Run("nonAtomic="+strconv.FormatBool(nonAtomic), func(t *testing.T) {
@@ -317,7 +318,7 @@ func TestCausalDeliverySurvivesPartition(t *testing.T) {
 }
 
 func TestSimulationDetectsEachBrokenRule(t *testing.T) {
-	skipUnderRace(t)
+	race.SkipSlow(t)
 	runWorkload := func(seed uint64, broken rules.Set) error { return newWorkload(seed, broken, 200, false).run() }
 	for _, c := range []struct {
 		name   string

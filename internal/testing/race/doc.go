@@ -1,2 +1,0 @@
-// Package race reports whether the race detector is enabled.
-package race
