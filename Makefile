@@ -18,8 +18,8 @@ GUARD_MODULES := tokens/guard/sql/sqltest tokens/guard/cosmos tokens/guard/blob 
 OTHER_MODULES := client/k8slock examples/nightly-billing bench
 MODULES := . $(GUARD_MODULES) $(OTHER_MODULES)
 
-# These packages test with real clocks and processes, so they run one at a time.
-REALTIME := ./examples/site-loss ./node ./tests/storetest ./transport/gateway ./node/internal/gossip \
+# These packages test with real clocks and processes. The first keeps both cores busy, so it runs alone.
+REALTIME := ./node ./examples/site-loss ./tests/storetest ./transport/gateway ./node/internal/gossip \
 	$(addprefix ./cmd/coordd/internal/,drill/... runcmd supervisor)
 PROCESSES := ./cmd/coordd
 # Only this test has members with the race detector. In the others, it would just slow the proxies.
@@ -94,7 +94,13 @@ test: ## run the fast tests (needs only Go)
 # Property tests use a fixed seed here, so that a result can be reproduced. Soak draws new ones.
 .PHONY: ci
 ci: export RAPID_SEED ?= 1
-ci: deps lint test test-python test-integration test-deploy ## run everything that a change must pass
+ci: deps lint-and-python test test-integration test-deploy ## run everything that a change must pass
+
+# The Python tests mostly wait, so lint gets the CPU time that they leave.
+.PHONY: lint-and-python
+lint-and-python: build
+	nice -n 19 $(MAKE) lint >bin/lint.log 2>&1 & lint=$$!; code=0; \
+		$(MAKE) test-python || code=$$?; wait $$lint || code=$$?; cat bin/lint.log; exit $$code
 
 .PHONY: deps
 deps: ## install the databases, emulators and Python tools for the tests
@@ -121,7 +127,8 @@ test-integration: ## test every module with the race detector, real processes an
 	$(STEP) 'race detector' $(RACE_ENV) $(GOTEST) $(RACE) $(OTHERS)
 	$(STEP) 'scenarios with the race detector' $(RACE_ENV) xargs -n 1 -P 2 $(GOTEST) $(RACE) $(SCENARIOS) -run <<<'$(RACE_SCENARIOS)'
 	$(STEP) 'large scenarios' $(GOTEST) -vet=off -count=1 -run '^($(LARGE_SCENARIOS))$$' $(SCENARIOS)
-	$(STEP) 'real clocks' $(RACE_ENV) $(GOTEST) $(RACE) -p 1 $(REALTIME)
+	$(STEP) 'nodes with real clocks' $(RACE_ENV) $(GOTEST) $(RACE) $(firstword $(REALTIME))
+	$(STEP) 'real clocks' $(RACE_ENV) $(GOTEST) $(RACE) -p 2 $(wordlist 2,$(words $(REALTIME)),$(REALTIME))
 	$(STEP) 'members with the race detector' $(RACE_ENV) $(GOTEST) $(RACE) -run '$(RACE_PROCESSES)' $(PROCESSES)
 	$(STEP) 'real processes' $(GOTEST) -vet=off -count=1 -timeout 30m -skip '$(RACE_PROCESSES)' $(PROCESSES)
 	$(STEP) 'guards' $(RACE_ENV) scripts/conformance .:$(GUARDS) $(GUARD_MODULES:=:./...) -- $(RACE)

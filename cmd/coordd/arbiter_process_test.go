@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -21,6 +22,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/emulator/dynamolocal"
+	fake "github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 )
 
 func TestArbiterCommandsCreateAndCheckTable(t *testing.T) {
@@ -57,6 +59,32 @@ func TestArbiterCommandsCreateAndCheckTable(t *testing.T) {
 		if got := command(t, "arbiter", cmd); got.code != cli.ExitUnavailable || strings.Count(got.stderr, "\n") != 1 {
 			t.Errorf("%s: got %+v, want code %d and one line on stderr", cmd, got, cli.ExitUnavailable)
 		}
+	}
+}
+
+// Another cluster's recovery has just created the table, and this cluster's member has not seen it yet.
+func TestRecoveryInANewTableWaitsForTheMembers(t *testing.T) {
+	integration(t, light)
+	_, old := emptyTable(t)
+	var served atomic.Pointer[fake.Table]
+	served.Store(old)
+	seen := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		served.Load().ServeHTTP(w, r)
+	}))
+	t.Cleanup(seen.Close)
+	_, addr := startWithArbiter(t, table{seen.URL})
+	eventually(t, 20*time.Second, "leases are granted", func() bool { _, ok := clusterStatus(t, addr); return ok })
+
+	created := fake.New("registers")
+	delay := sync.OnceFunc(func() { time.AfterFunc(time.Second, func() { served.Store(created) }) })
+	direct := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		delay()
+		created.ServeHTTP(w, r)
+	}))
+	t.Cleanup(direct.Close)
+	got := command(t, "arbiter", "recover", "--endpoint", direct.URL, "--create-table", "--yes", "--max-ttl", "1s")
+	if got.code != 0 {
+		t.Errorf("got %+v, want a recovery from the member's record", got)
 	}
 }
 

@@ -51,20 +51,29 @@ func TestTwoSites(t *testing.T) {
 		testRestoreNeedsCompleteRead(t)
 	})
 	for name, test := range map[string]func(*testing.T){
-		"SiteSplitFailsOverAndBack":          testSiteSplitFailsOverAndBack,
+		"SiteSplitFailsOverAndBack":         testSiteSplitFailsOverAndBack,
+		"LeasesSurviveLossOfMajority":       testLeasesSurviveLossOfMajority,
+		"LeaderServesDuringArbiterOutage":   testLeaderServesDuringArbiterOutage,
+		"LeaderLossNeedsNoTakeover":         testLeaderLossNeedsNoTakeover,
+		"JobResumesAfterSiteLoss":           testJobResumesAfterSiteLoss,
+		"FormerHolderWriteBecomesConflict":  testFormerHolderWriteBecomesConflict,
+		"JobSavesAtOneSiteUntilStateIsLost": testJobSavesAtOneSiteUntilStateIsLost,
+		"JobSavesAtOneSiteWithDisks":        testJobSavesAtOneSiteWithDisks,
+	} {
+		t.Run(name, func(t *testing.T) {
+			integration(t, sites)
+			test(t)
+		})
+	}
+	// In CI, tests/nodetest and tests/storetest cover these.
+	for name, test := range map[string]func(*testing.T){
 		"LongSiteSplitNeedsForce":            testLongSiteSplitNeedsForce,
-		"LeasesSurviveLossOfMajority":        testLeasesSurviveLossOfMajority,
 		"LeasesSurviveLossOfAllNodes":        testLeasesSurviveLossOfAllNodes,
-		"LeaderServesDuringArbiterOutage":    testLeaderServesDuringArbiterOutage,
-		"LeaderLossNeedsNoTakeover":          testLeaderLossNeedsNoTakeover,
-		"JobResumesAfterSiteLoss":            testJobResumesAfterSiteLoss,
-		"FormerHolderWriteBecomesConflict":   testFormerHolderWriteBecomesConflict,
-		"JobSavesAtOneSiteUntilStateIsLost":  testJobSavesAtOneSiteUntilStateIsLost,
-		"JobSavesAtOneSiteWithDisks":         testJobSavesAtOneSiteWithDisks,
 		"CheckpointsSurviveRollingRestart":   testCheckpointsSurviveRollingRestart,
 		"ConcurrentNodesBootstrapOneCluster": testConcurrentNodesBootstrapOneCluster,
 	} {
 		t.Run(name, func(t *testing.T) {
+			tier.Require(t, tier.Soak)
 			integration(t, sites)
 			test(t)
 		})

@@ -88,7 +88,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: After a recovery, run --once starts no key.
+          summary: After a recovery, run --once and --checkpoint-dir start no job.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddrunsblocked
 
       # The job alerts ignore a member with an old list of jobs while another has a current one.

@@ -35,7 +35,7 @@ type jobMark struct {
 	ClearedRuns []string `json:"cleared_runs,omitempty"`
 	// Unsaved has the latest run that did not save each checkpoint. If an older member drops it, the summary remains.
 	Unsaved []record `json:"unsaved,omitempty"`
-	// UnsavedDropped is the end of the latest run that did not fit into that list, in Unix milliseconds.
+	// UnsavedDropped is the end of the latest run that may be missing from that list, in Unix milliseconds.
 	UnsavedDropped int64 `json:"unsaved_dropped,omitempty"`
 }
 
@@ -84,7 +84,9 @@ func (s *Store) loadMark(ctx context.Context, lease string) (storedMark, error) 
 	for {
 		r, err := s.read(ctx, s.markKey(lease))
 		m := storedMark{register: r}
-		_ = json.Unmarshal(r.Data, &m.jobMark)
+		if r.damaged || len(r.Data) > 0 && json.Unmarshal(r.Data, &m.jobMark) != nil {
+			m.UnsavedDropped = s.now().UnixMilli()
+		}
 		if err != nil || !r.rolledBack() {
 			return m, err
 		}

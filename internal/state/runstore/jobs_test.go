@@ -483,6 +483,25 @@ func TestUnsavedRunsAreFoundAfterTheMarkDropsThem(t *testing.T) {
 	}
 }
 
+func TestUnsavedRunIsFoundAfterTheMarkIsDamaged(t *testing.T) {
+	for _, overwritten := range []bool{false, true} {
+		f, ctx := newFixture(), t.Context()
+		f.finishUnlisted(t, "unsaved", runs.Result{ExitCode: runs.ExitUnsaved})
+		f.completeMany(t, "later")
+		mark, _ := f.loadMark(ctx, "job")
+		if mark.write(ctx, []byte("junk")); overwritten {
+			f.Clear(ctx, "job", "later0")
+		}
+		for _, when := range []string{"at first", "without a read of all records"} {
+			page, err := f.List(ctx, runs.ListRequest{Lease: "job", Key: runs.NoKey, Limit: runs.MaxPage, Recent: true})
+			if !slices.ContainsFunc(page.Runs, runs.Run.Unsaved) {
+				t.Errorf("overwritten %v, %s: got %v and no unsaved run", overwritten, when, err)
+			}
+			f.failKey(f.bucketKey("job", bucketOf("unused")))
+		}
+	}
+}
+
 func TestUnsavedResultFitsTheRoomThatItsStartReserved(t *testing.T) {
 	now := time.Now()
 	r := runs.Run{Key: "key", Outcome: runs.Started, Attempt: 1, StartedAt: now}

@@ -15,7 +15,7 @@ import (
 
 // A run that restores a checkpoint must find any key that completed without saving it. The summary may be trimmed,
 // evicted or damaged, so the job's mark lists those keys too. Their records decide whether they are still unsaved.
-// If the mark has dropped a key, a restore reads all records until that one has expired.
+// If the mark has dropped a key or was damaged, a restore reads all records until that key has expired or is listed.
 
 const (
 	// maxUnsaved limits the checkpoints in that list. Before a restore, their records are read at once.
@@ -29,16 +29,18 @@ func (s *Store) markUnsaved(ctx context.Context, lease string, r runs.Run) error
 	if !r.Unsaved() {
 		return nil
 	}
+	return s.changeMark(ctx, lease, func(m *jobMark) { m.addUnsaved(r) })
+}
+
+func (m *jobMark) addUnsaved(r runs.Run) {
 	same := func(old record) bool { return old.Checkpoint == r.Checkpoint }
-	return s.changeMark(ctx, lease, func(m *jobMark) {
-		if i := slices.IndexFunc(m.Unsaved, same); i < 0 || m.Unsaved[i].Token <= uint64(r.Token) {
-			others := slices.DeleteFunc(slices.Clone(m.Unsaved), same)
-			if len(others) >= maxUnsaved {
-				others, m.UnsavedDropped = others[1:], max(m.UnsavedDropped, others[0].Finished)
-			}
-			m.Unsaved = append(others, recordOf(r))
+	if i := slices.IndexFunc(m.Unsaved, same); i < 0 || m.Unsaved[i].Token <= uint64(r.Token) {
+		others := slices.DeleteFunc(slices.Clone(m.Unsaved), same)
+		if len(others) >= maxUnsaved {
+			others, m.UnsavedDropped = others[1:], max(m.UnsavedDropped, others[0].Finished)
 		}
-	})
+		m.Unsaved = append(others, recordOf(r))
+	}
 }
 
 // repairEarlier finishes the writes of an earlier key whose holder died after the record of its result. Once h has
@@ -74,7 +76,9 @@ func (s *Store) loadRecent(ctx context.Context, req runs.ListRequest, mayRestore
 	copies := append(slices.DeleteFunc(slices.Clone(j.Recent), isSettled), mark.Unsaved...)
 	recorded, err := s.loadRecords(ctx, req.Lease, copies)
 	if err == nil && mayRestore && s.now().Sub(toTime(mark.UnsavedDropped)) < s.cfg.Retention {
-		recorded, err = s.appendUnsaved(ctx, req.Lease, recorded)
+		var unsaved []runs.Run
+		unsaved, err = s.findUnsaved(ctx, req.Lease, mark)
+		recorded = append(recorded, unsaved...)
 	}
 	all := j.runs()
 	for _, r := range recorded {
@@ -93,14 +97,26 @@ func (s *Store) loadRecent(ctx context.Context, req runs.ListRequest, mayRestore
 	return all, s.checkRollback(ctx, runs.Holder{Ref: leases.Ref{Name: req.Lease}, Key: req.Key}, mark)
 }
 
-// appendUnsaved reads all of a job's records, and appends those with unsaved state. It skips damaged buckets.
-func (s *Store) appendUnsaved(ctx context.Context, lease string, to []runs.Run) ([]runs.Run, error) {
+// findUnsaved reads all of a job's records, and returns those with unsaved state. It skips damaged buckets. If they
+// fit into the mark, it stores them there, so that the next restore need not read them all.
+func (s *Store) findUnsaved(ctx context.Context, lease string, mark storedMark) ([]runs.Run, error) {
 	if err := s.enterList(ctx, s.runLists, arbiterqueue.Urgent); err != nil {
 		return nil, err
 	}
-	defer s.runLists.Leave()
 	all, err := s.loadAll(ctx, lease, true)
-	return append(to, slices.DeleteFunc(all, func(r runs.Run) bool { return !r.Unsaved() })...), err
+	if s.runLists.Leave(); err != nil {
+		return nil, err
+	}
+	all, mark.UnsavedDropped = slices.DeleteFunc(all, func(r runs.Run) bool { return !r.Unsaved() }), 0
+	for _, r := range all {
+		mark.addUnsaved(r)
+	}
+	if mark.UnsavedDropped == 0 {
+		ctx, cancel := context.WithTimeout(ctx, repairTimeout)
+		defer cancel()
+		_ = mark.write(ctx, encode(mark.jobMark)) // it fails if the mark has changed since before the reads
+	}
+	return all, nil
 }
 
 func hasCompleted(all []runs.Run, key string) bool {
