@@ -52,6 +52,7 @@ func TestTwoSites(t *testing.T) {
 	})
 	for name, test := range map[string]func(*testing.T){
 		"SiteSplitFailsOverAndBack":         testSiteSplitFailsOverAndBack,
+		"LongSiteSplitNeedsForce":           testLongSiteSplitNeedsForce,
 		"LeasesSurviveLossOfMajority":       testLeasesSurviveLossOfMajority,
 		"LeaderServesDuringArbiterOutage":   testLeaderServesDuringArbiterOutage,
 		"LeaderLossNeedsNoTakeover":         testLeaderLossNeedsNoTakeover,
@@ -67,7 +68,6 @@ func TestTwoSites(t *testing.T) {
 	}
 	// In CI, tests/nodetest and tests/storetest cover these.
 	for name, test := range map[string]func(*testing.T){
-		"LongSiteSplitNeedsForce":            testLongSiteSplitNeedsForce,
 		"LeasesSurviveLossOfAllNodes":        testLeasesSurviveLossOfAllNodes,
 		"CheckpointsSurviveRollingRestart":   testCheckpointsSurviveRollingRestart,
 		"ConcurrentNodesBootstrapOneCluster": testConcurrentNodesBootstrapOneCluster,

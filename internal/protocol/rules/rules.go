@@ -334,6 +334,7 @@ const (
 	StartFence      // a run does not start if a higher token has started its key (O2)
 	FinishFence     // only the latest attempt records an outcome (O3)
 	FinishAfterLoss // a success is recorded although a loss of records has removed its start (O11)
+	MarkCleared     // the mark of a job lists its cleared attempts (O12)
 
 	// Saved directories.
 

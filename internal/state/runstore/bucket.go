@@ -221,6 +221,12 @@ func (s *Store) update(
 		if err := s.guardBucket(ctx, b, key, next); err != nil {
 			return old, err
 		}
+		if b.Version == 0 && !next.FinishedAt.IsZero() { // its mark must follow the bucket, and precede the result (O6)
+			if err := b.write(ctx, encode(b)); err != nil && !errors.Is(err, arbiter.ErrConflict) {
+				return old, unreachable(err)
+			}
+			continue
+		}
 		if !b.set(key, next, s.now(), s.cfg.Retention) {
 			return old, errs.Advise(&leases.ExhaustedError{
 				Resource: fmt.Sprintf("runs of %q within their retention", lease),

@@ -14,7 +14,18 @@ func TestEncodingIsFixed(t *testing.T) {
 	owner := leases.Owner{Label: "l", Site: "s", Host: "h", PID: 1}
 	records := []record{{"key", runs.Completed, 2, owner, 3, runs.Failed, 4, 5, 6, 7, ""}} // Checkpoint may be dropped
 	schedule := scheduleState{"@daily", 1, "@hourly", "@weekly", 2, 3, 4}
-	j := job{schedule, 5, 6, records, true, "@monthly", "id", 0, false} // Trimmed and Whole may be dropped
+	j := job{
+		schedule,
+		5,
+		6,
+		records,
+		true,
+		"@monthly",
+		"id",
+		"",
+		0,
+		false,
+	} // ClearedKey, Trimmed and Whole may be dropped
 	golden.Encodings(t, "runs-level1",
 		encode(bucket{Format: format, Lease: "job", Records: records}),
 		encode(jobShard{Format: format, Jobs: map[string]*job{"job": &j}}))

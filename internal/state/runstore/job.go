@@ -26,13 +26,14 @@ type scheduleState struct {
 type job struct {
 	scheduleState
 	LastSuccess   int64    `json:"success,omitempty"`
-	LastCompleted int64    `json:"completed,omitempty"` // a scheduled time, which manual runs may push out of Recent
-	Recent        []record `json:"runs,omitempty"`      // with the latest first
-	Hidden        bool     `json:"hidden,omitempty"`    // it was removed, and has not run since
-	Removed       string   `json:"removed,omitempty"`   // its schedule then
-	Cleared       string   `json:"cleared,omitempty"`   // the attemptID of the run that was cleared last
-	Trimmed       int64    `json:"trimmed,omitempty"`   // the due time of the latest run that trim dropped
-	Whole         bool     `json:"whole,omitempty"`     // a first schedule need not read the records (O8)
+	LastCompleted int64    `json:"completed,omitempty"`   // a scheduled time, which manual runs may push out of Recent
+	Recent        []record `json:"runs,omitempty"`        // with the latest first
+	Hidden        bool     `json:"hidden,omitempty"`      // it was removed, and has not run since
+	Removed       string   `json:"removed,omitempty"`     // its schedule then
+	Cleared       string   `json:"cleared,omitempty"`     // the attemptID of the run that was cleared last
+	ClearedKey    string   `json:"cleared_key,omitempty"` // its keyID, unless an older member has dropped it
+	Trimmed       int64    `json:"trimmed,omitempty"`     // the due time of the latest run that trim dropped
+	Whole         bool     `json:"whole,omitempty"`       // a first schedule need not read the records (O8)
 }
 
 func (j *job) listed() bool { return !j.Hidden && (j.Schedule != "" || len(j.Recent) > 0) }
@@ -53,7 +54,7 @@ func latestFirst(a, b runs.Run) int {
 
 // add merges a run into the summary. The order of calls does not matter, because they come from any member.
 func (j *job) add(r runs.Run) {
-	if attemptID(r) == j.Cleared {
+	if attemptID(r) == j.Cleared && (j.ClearedKey == "" || j.ClearedKey == keyID(r.Key)) {
 		return // a start read the record before it was cleared, and must not restore it
 	}
 	added := recordOf(r)
@@ -143,17 +144,24 @@ func (j *job) latestAttempt() (last record) {
 
 func (j *job) latestToken() uint64 { return j.latestAttempt().Token }
 
-// attemptID identifies an attempt under any key; see doneBeforeSchedule.
+// attemptID identifies an attempt, but one holder may start several keys at the same time.
 func attemptID(r runs.Run) string { return fmt.Sprint(uint64(r.Token), "/", r.StartedAt.UnixMilli()) }
+
+// isCopy reports whether a and b are one attempt, which doneBeforeSchedule may have stored under a second key.
+func isCopy(a, b runs.Run) bool {
+	return attemptID(a) == attemptID(b) &&
+		!strings.HasPrefix(a.Key, runs.ManualPrefix) && !strings.HasPrefix(b.Key, runs.ManualPrefix) &&
+		!cmp.Or(runs.ScheduledTime(a.Key), runs.ScheduledTime(b.Key)).IsZero()
+}
 
 // forget removes a run that was cleared, under any key, but not a later one with its key.
 func (j *job) forget(cleared runs.Run) {
 	if runs.ScheduledTime(cleared.Key).UnixMilli() == j.LastCompleted {
 		j.LastCompleted = 0
 	}
-	j.Cleared = attemptID(cleared)
+	j.Cleared, j.ClearedKey = attemptID(cleared), keyID(cleared.Key)
 	j.Recent = slices.DeleteFunc(j.Recent, func(r record) bool {
-		return attemptID(r.run()) == j.Cleared || r.Key == cleared.Key && r.Token <= uint64(cleared.Token)
+		return isCopy(r.run(), cleared) || r.Key == cleared.Key && r.Token <= uint64(cleared.Token)
 	})
 }
 

@@ -3,8 +3,6 @@ package runstore
 import (
 	"cmp"
 	"context"
-	"crypto/sha256"
-	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -14,7 +12,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/leases/runs"
 )
 
 // jobMark is the content of the register that shows that a job has existed, even after it has left the list (O8).
@@ -30,29 +27,13 @@ type jobMark struct {
 	LostUntil    int64  `json:"lost_until,omitempty"`
 	Cleared      string `json:"cleared,omitempty"`
 	ClearedAfter int64  `json:"cleared_after,omitempty"`
-	// ClearedRuns has the clearedID of the attempts that were cleared last. Without it, a repeated result would look
-	// like one whose start was lost (O11).
-	ClearedRuns []string `json:"cleared_runs,omitempty"`
+	// ClearedRuns has the keys that were cleared last. Without it, a delayed result would look like one whose start
+	// was lost (O11), and a delayed write of the summary like a run whose record was lost (O7). An older member drops it.
+	ClearedRuns []clearedRun `json:"cleared_runs,omitempty"`
 	// Unsaved has the latest run that did not save each checkpoint. If an older member drops it, the summary remains.
 	Unsaved []record `json:"unsaved,omitempty"`
 	// UnsavedDropped is the end of the latest run that may be missing from that list, in Unix milliseconds.
 	UnsavedDropped int64 `json:"unsaved_dropped,omitempty"`
-}
-
-// maxClearedRuns limits the size of a job's mark, which every start reads.
-const maxClearedRuns = 64
-
-func clearedID(r runs.Run) string {
-	sum := sha256.Sum256(fmt.Appendf(nil, "%d/%d/%s", uint64(r.Token), r.Attempt, r.Key))
-	return hex.EncodeToString(sum[:8])
-}
-
-func (m *jobMark) hasCleared(r runs.Run) bool { return slices.Contains(m.ClearedRuns, clearedID(r)) }
-
-func (m *jobMark) addCleared(r runs.Run) {
-	if !m.hasCleared(r) {
-		m.ClearedRuns = append(slices.Clip(m.ClearedRuns[max(0, len(m.ClearedRuns)+1-maxClearedRuns):]), clearedID(r))
-	}
 }
 
 // storedMark is a jobMark as it was read.
@@ -122,7 +103,7 @@ func (s *Store) changeMark(ctx context.Context, lease string, change func(*jobMa
 	}
 }
 
-// loadJob returns a job's summary and mark. If the list has lost the job's schedule,
+// loadJob returns a job's summary without cleared runs, and its mark. If the list has lost the job's schedule,
 // loadJob restores the summary from the mark and the records (O8).
 func (s *Store) loadJob(ctx context.Context, lease string) (j job, mark storedMark, err error) {
 	var shard jobShard
@@ -144,5 +125,6 @@ func (s *Store) loadJob(ctx context.Context, lease string) (j job, mark storedMa
 			mark, err = s.loadMark(ctx, lease) // the records may have shown a rollback
 		}
 	}
+	j.Recent = slices.DeleteFunc(slices.Clone(j.Recent), func(r record) bool { return mark.hasCleared(r.run()) })
 	return j, mark, err
 }

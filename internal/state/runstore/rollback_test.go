@@ -39,6 +39,13 @@ func (f *fixture) wantAccepted(t *testing.T) {
 	}
 }
 
+// loseTable replaces the table, and accepts the recovery.
+func (f *fixture) loseTable(t *testing.T) {
+	backuptest.Backup{}.Restore(f.memory, "")
+	f.cfg.LostIn = func(context.Context) (uint32, error) { return 1025, nil }
+	AcceptLoss(t.Context(), f.memory, "c", 1025, f.now)
+}
+
 // completeMany completes more keys than a job's summary has.
 func (f *fixture) completeMany(t *testing.T, prefix string) {
 	t.Helper()
@@ -153,35 +160,14 @@ func TestSuccessIsRecordedAfterItsStartWasLost(t *testing.T) {
 	}
 }
 
-func TestClearAfterALossRefusesOnlyTheClearedAttempts(t *testing.T) {
-	f, ctx := newFixture(), t.Context()
-	holder := f.grant("")
-	with := func(key string) runs.Holder { h := holder; h.Key = key; return h }
-	f.Start(ctx, with("running"), false)
-	backuptest.Backup{}.Restore(f.memory, "")
-	f.cfg.LostIn = func(context.Context) (uint32, error) { return 1025, nil }
-	AcceptLoss(ctx, f.memory, "c", 1025, f.now)
-	for _, key := range []string{"first", "second"} {
-		f.Start(ctx, with(key), false)
-		f.Finish(ctx, with(key), 1, runs.Result{})
-		f.Clear(ctx, "job", key)
-	}
-	wantRefused := func(when string) {
-		if _, err := f.Finish(ctx, with("first"), 1, runs.Result{}); !errors.Is(err, leases.ErrNotHeld) {
-			t.Errorf("a repeated result %s: got %v, want %v", when, err, leases.ErrNotHeld)
-		}
-	}
-	if _, err := f.Finish(ctx, with("running"), 1, runs.Result{}); err != nil {
-		t.Errorf("a key that was not cleared: %v", err)
-	}
-	wantRefused("after another clear")
-	backup := backuptest.Take(f.memory)
-	again, _, _ := f.Start(ctx, with("first"), false)
-	wantRefused("after the holder started the key again")
-	backup.Restore(f.memory, "")
-	if _, err := f.Finish(ctx, with("first"), again.Attempt, runs.Result{}); err != nil {
-		t.Errorf("a success whose start after the clear was lost: %v", err)
-	}
+func TestResultInANewBucketMarksItAsUsed(t *testing.T) {
+	f := newFixture()
+	h := f.grant("k")
+	f.Start(t.Context(), h, false)
+	f.loseTable(t)
+	f.Finish(t.Context(), h, 1, runs.Result{})
+	f.memory.Delete(f.bucketKey("job", bucketOf("k")))
+	f.wantRefused(t, "k", runs.ErrRecordsLost)
 }
 
 func TestLossLetsNoHolderRecordAFailureOrAFutureTime(t *testing.T) {

@@ -183,8 +183,8 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 			Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(lease.Owner), Attempt: old.Attempt + 1,
 			Previous: ended(old).Outcome, StartedAt: s.now(),
 		}
-		for mark.hasCleared(next) { // this holder ran the key before, and may still repeat that result
-			next.Attempt++
+		if c := mark.cleared(h.Key); c.Token == uint64(h.Token) { // this holder may still repeat an earlier result
+			next.Attempt = max(next.Attempt, c.Attempt+1)
 		}
 		return next, nil
 	})
@@ -296,61 +296,6 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 		return r, unknownOutcome("the result is recorded, but the list of jobs is not updated yet", err)
 	}
 	return r, nil
-}
-
-// Clear implements runs.Backend.
-func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run, err error) {
-	if err := cmp.Or(leases.ValidateName(lease), runs.ValidateKey(key)); err != nil {
-		return cleared, err
-	}
-	ctx, cancel := beginRequest(ctx)
-	defer cancel()
-	_, err = s.update(ctx, lease, key, func(r runs.Run) (_ runs.Run, err error) {
-		if cleared, err = s.endedRun(ctx, lease, key, r); err != nil {
-			return r, err
-		}
-		switch lost, err := s.clearLostTime(ctx, lease, key); {
-		case err != nil:
-			return r, err
-		case cleared.Attempt > 0:
-			return runs.Run{}, s.forget(ctx, lease, cleared)
-		case lost:
-			cleared = runs.Run{Key: key, Outcome: runs.Missed, StartedAt: runs.ScheduledTime(key)}
-			return r, nil
-		}
-		return r, errs.Errorf(leases.ErrInvalid,
-			"no run of %q is recorded for key %q; coordd runs list shows the keys", lease, key)
-	})
-	return cleared, err
-}
-
-// endedRun returns a key's record r, or its run in the summary if r is zero. It fails if that is still running.
-func (s *Store) endedRun(ctx context.Context, lease, key string, r runs.Run) (runs.Run, error) {
-	if r.Attempt == 0 {
-		shard, err := s.loadShard(ctx, shardOf(lease))
-		if err != nil {
-			return r, err
-		}
-		r = cmp.Or(shard.Jobs[lease], &job{}).get(key)
-	}
-	if r.Outcome != runs.Started {
-		return r, nil
-	}
-	state, err := s.state(ctx, lease)
-	if err == nil && state.HeldWith(r.Token) {
-		err = errs.Errorf(leases.ErrHeld, "%v: key %q is still running on %v; stop it first",
-			leases.ErrHeld, key, r.Owner)
-	}
-	return ended(r), err
-}
-
-// forget precedes the deletion of r's record. A start would restore that from the summary (O7), and a repeated
-// result would unless the mark lists it (O11).
-func (s *Store) forget(ctx context.Context, lease string, r runs.Run) error {
-	if _, err := s.changeJob(ctx, lease, func(j *job) { j.forget(r) }); err != nil {
-		return err
-	}
-	return s.changeMark(ctx, lease, func(m *jobMark) { m.addCleared(r) })
 }
 
 // List implements runs.Backend.

@@ -341,6 +341,9 @@ func (a *auditor) CompareAndSwap(ctx context.Context, key string, from arbiter.V
 	}
 	reader := New(Config{Arbiter: func() (arbiter.Store, error) { return a.Store, nil }, Cluster: "c"})
 	b, _ := reader.load(context.Background(), "job", bucketOf("k"))
+	if from == 0 && len(b.Records) == 0 { // see O6
+		return nil
+	}
 	r := b.get("k")
 	if a.last.Outcome == runs.Completed || r.Token < a.last.Token || r.Outcome == runs.Completed &&
 		!a.succeeded[r.Token] {

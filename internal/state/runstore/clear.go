@@ -1,0 +1,121 @@
+package runstore
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"slices"
+
+	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+)
+
+// Clear implements runs.Backend.
+func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run, err error) {
+	if err := cmp.Or(leases.ValidateName(lease), runs.ValidateKey(key)); err != nil {
+		return cleared, err
+	}
+	ctx, cancel := beginRequest(ctx)
+	defer cancel()
+	_, err = s.update(ctx, lease, key, func(r runs.Run) (runs.Run, error) {
+		shard, err := s.loadShard(ctx, shardOf(lease))
+		if err != nil {
+			return r, err
+		}
+		j, latest := cmp.Or(shard.Jobs[lease], &job{}), r
+		if listed := j.get(key); listed.Token > r.Token { // the record has lost a write
+			latest = listed
+		}
+		if err := s.checkEnded(ctx, lease, latest); err != nil {
+			return r, err
+		}
+		cleared = ended(latest)
+		switch lost, err := s.clearLostTime(ctx, lease, key); {
+		case err != nil:
+			return r, err
+		case cleared.Attempt > 0:
+			return runs.Run{}, s.forget(ctx, lease, j, cleared)
+		case lost:
+			cleared = runs.Run{Key: key, Outcome: runs.Missed, StartedAt: runs.ScheduledTime(key)}
+			return r, nil
+		}
+		return r, errs.Errorf(leases.ErrInvalid,
+			"no run of %q is recorded for key %q; coordd runs list shows the keys", lease, key)
+	})
+	return cleared, err
+}
+
+// checkEnded fails if r is still running.
+func (s *Store) checkEnded(ctx context.Context, lease string, r runs.Run) error {
+	if r.Outcome != runs.Started {
+		return nil
+	}
+	if state, err := s.state(ctx, lease); err != nil || !state.HeldWith(r.Token) {
+		return err
+	}
+	return errs.Errorf(leases.ErrHeld, "%v: key %q is still running on %v; stop it first",
+		leases.ErrHeld, r.Key, r.Owner)
+}
+
+// forget precedes the deletion of r's record, which a start or a result could otherwise restore. The mark goes
+// first, because the summary j may have the only copy of r for a retry to find.
+func (s *Store) forget(ctx context.Context, lease string, j *job, r runs.Run) error {
+	err := s.changeMark(ctx, lease, func(m *jobMark) {
+		if !s.rules.On(rules.MarkCleared) {
+			return
+		}
+		m.addCleared(r)
+		for _, listed := range j.Recent {
+			if isCopy(listed.run(), r) {
+				m.addCleared(listed.run())
+			}
+		}
+	})
+	if err == nil {
+		_, err = s.changeJob(ctx, lease, func(j *job) { j.forget(r) })
+	}
+	return err
+}
+
+// clearedRun is the last cleared attempt of a key.
+type clearedRun struct {
+	KeyID   string `json:"k"`
+	Token   uint64 `json:"t,string"`
+	Attempt uint32 `json:"n"`
+}
+
+// maxClearedRuns limits the size of a job's mark, which every start reads.
+const maxClearedRuns = 64
+
+// keyID is a short stand-in for a key.
+func keyID(key string) string {
+	sum := sha256.Sum256([]byte(key))
+	return hex.EncodeToString(sum[:8])
+}
+
+// cleared returns a key's entry, which is zero if there is none.
+func (m *jobMark) cleared(key string) clearedRun {
+	id := keyID(key)
+	if i := slices.IndexFunc(m.ClearedRuns, func(c clearedRun) bool { return c.KeyID == id }); i >= 0 {
+		return m.ClearedRuns[i]
+	}
+	return clearedRun{}
+}
+
+// hasCleared reports whether r, or a later attempt of its key, was cleared.
+func (m *jobMark) hasCleared(r runs.Run) bool {
+	c := m.cleared(r.Key)
+	return cmp.Or(cmp.Compare(uint64(r.Token), c.Token), cmp.Compare(r.Attempt, c.Attempt)) <= 0
+}
+
+func (m *jobMark) addCleared(r runs.Run) {
+	if m.hasCleared(r) {
+		return
+	}
+	added := clearedRun{KeyID: keyID(r.Key), Token: uint64(r.Token), Attempt: r.Attempt}
+	others := slices.DeleteFunc(slices.Clone(m.ClearedRuns), func(c clearedRun) bool { return c.KeyID == added.KeyID })
+	m.ClearedRuns = append(others[max(0, len(others)+1-maxClearedRuns):], added)
+}
