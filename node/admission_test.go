@@ -23,6 +23,18 @@ import (
 const unlimitedRule = `
   - {subjects: ["cert:job"], names: ["*"], verbs: [acquire], max-percent: 100}`
 
+func TestQuotaCountsTheClientsOfAllMembers(t *testing.T) {
+	t.Parallel()
+	const rule = `
+  - {subjects: ["cert:job"], names: [job], verbs: [acquire]}`
+	s := startSecured(t, 2, rule, func(c *node.Config) { c.MaxClients = 4 })
+	must(s.dial(s.cert("job"), serving(t, s.nodes)).TryAcquire(timeout(t), "job"))
+	eventually(t, "the follower counts the leader's client against the rule", func() bool {
+		u := s.follower().Status().FullestQuota
+		return u.Resource == leases.QuotaClients && u.Used == 1 && u.Limit == 1
+	})
+}
+
 func TestFullClusterRefusesOnlyNewClients(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, 3, unlimitedRule, func(c *node.Config) { c.MaxClients = 1 })

@@ -35,7 +35,7 @@ func clusterCapacity(cfg *Config, cpus float64, here int, peers []directory.Peer
 	all, short := []int{capacity}, cpus < cfg.CPUs
 	for _, p := range peers {
 		short = short || p.ShortOfCPU
-		c.Elsewhere += p.Clients
+		c.Elsewhere, c.RulesElsewhere = c.Elsewhere+p.Clients, append(c.RulesElsewhere, p.RuleClients)
 		all = append(all, cmp.Or(p.ClientCapacity, nominal))
 	}
 	// Any site may have to take all clients. But one slow follower must not block every job.

@@ -118,6 +118,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 		Unsynced:           !p.syncer.Synced(),
 		Security:           p.security(),
 		Clients:            uint32(p.gate.Clients.Here()),
+		RuleClients:        p.gate.Clients.HereByRule(),
 		ClientCapacity:     uint32(p.cfg.clientCapacity(p.cpus.Available())),
 		ShortOfCpu:         p.cpus.Short(),
 		DataDirError:       p.dataDirError(),

@@ -197,7 +197,7 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 		e.NoArbiter, e.Duplicates, e.GrantingAt = !resp.GetReachesArbiter(), resp.GetDuplicates(), 0
 		e.Domains, e.FailedStores, e.StoreErrors = resp.GetDomains(), resp.GetFailedStores(), resp.GetStoreErrors()
 		e.DomainQuotas = resp.GetDomainQuotas()
-		e.Security, e.Clients = resp.GetSecurity(), int(resp.GetClients())
+		e.Security, e.Clients, e.RuleClients = resp.GetSecurity(), int(resp.GetClients()), resp.GetRuleClients()
 		e.ClientCapacity, e.ShortOfCPU = int(resp.GetClientCapacity()), resp.GetShortOfCpu()
 		e.ArbiterRoundTrip = time.Duration(resp.GetArbiterRoundTripUs()) * time.Microsecond
 		e.ClockBase, e.AgreedClockBase = pr.baseOf(resp.GetNowUnixMs()), pr.baseOf(resp.GetAgreedUnixMs())

@@ -1,6 +1,8 @@
 package mux
 
 import (
+	"hash/fnv"
+	"maps"
 	"net"
 	"sync"
 	"time"
@@ -13,6 +15,7 @@ const (
 	// until the holders have reconnected, and new clients must not take their places.
 	fullPeriod = 15 * time.Second
 	// A rule may always have one in reservedPart of the limit on each member, so that others cannot lock it out.
+	// That also lets a follower with a lower limit send clients on to the leader.
 	reservedPart = 32
 	// raiseCPU completes the advice "raise ...".
 	raiseCPU = "the CPU request or priority of the members that are short of CPU"
@@ -23,6 +26,18 @@ type Capacity struct {
 	Limit     int  // 0 for none
 	Lowered   bool // a shortage of CPU has lowered Limit
 	Elsewhere int  // the clients of the other members
+	// RulesElsewhere divides those of each member by rule. An older member reports none.
+	RulesElsewhere []RuleClients
+}
+
+// RuleClients has the number of one member's clients under each policy rule, by a hash of Quota.ID.
+type RuleClients map[uint64]uint32
+
+// ruleKey outlasts a reload of the policy, and is the same on all members.
+func ruleKey(rule *leases.Quota) uint64 {
+	h := fnv.New64a()
+	h.Write([]byte(rule.ID))
+	return h.Sum64()
 }
 
 // flag returns the ExhaustedError.Flag for a limit that is usually raised with the given setting.
@@ -44,7 +59,7 @@ type ClientLimit struct {
 
 	mu        sync.Mutex // guards the fields below and every clientState; acquired before the locks of the functions
 	here      int
-	byRule    map[string]int // by Quota.ID, which outlasts a reload
+	byRule    RuleClients
 	fullUntil time.Time
 	full      Capacity // applies until fullUntil
 	fullUsed  int      // likewise
@@ -90,23 +105,27 @@ func updateClient(local net.Addr, isNew bool, update func(*gatedConn)) error {
 	case c.client.counts() == counted:
 	case counted:
 		l.here--
-		if l.byRule[rule.ID]--; l.byRule[rule.ID] == 0 {
-			delete(l.byRule, rule.ID)
+		key := ruleKey(rule)
+		if l.byRule[key]--; l.byRule[key] == 0 {
+			delete(l.byRule, key)
 		}
 	default:
 		c.admitted.Store(true)
 		l.here++
-		l.byRule[rule.ID]++
+		l.byRule[ruleKey(rule)]++
 	}
 	return nil
 }
 
 // checkRoom must be called with mu held.
 func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
-	own := l.byRule[rule.ID]
 	all, c := l.clusterUse()
 	if all.Limit == 0 {
 		return nil
+	}
+	own := int(l.byRule[ruleKey(rule)])
+	if own*reservedPart >= all.Limit {
+		own = l.ruleUse(rule, c)
 	}
 	if all.Used >= all.Limit && own*reservedPart >= all.Limit {
 		return &leases.ExhaustedError{Resource: all.Resource, Limit: uint64(all.Limit), Flag: all.Flag}
@@ -118,6 +137,16 @@ func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
 	return nil
 }
 
+// ruleUse returns a rule's clients in the whole cluster. It must be called with mu held.
+func (l *ClientLimit) ruleUse(rule *leases.Quota, c Capacity) int {
+	key := ruleKey(rule)
+	used := int(l.byRule[key])
+	for _, member := range c.RulesElsewhere {
+		used += int(member[key])
+	}
+	return used
+}
+
 // clusterUse returns the use of the limit, and the capacity that applies. It must be called with mu held.
 func (l *ClientLimit) clusterUse() (leases.QuotaUse, Capacity) {
 	c := l.Capacity(l.here)
@@ -125,7 +154,7 @@ func (l *ClientLimit) clusterUse() (leases.QuotaUse, Capacity) {
 	if c.Limit > 0 && used >= c.Limit {
 		l.fullUntil, l.full, l.fullUsed = time.Now().Add(fullPeriod), c, used
 	} else if time.Now().Before(l.fullUntil) {
-		c, used = l.full, l.fullUsed
+		c.Limit, c.Lowered, used = l.full.Limit, l.full.Lowered, l.fullUsed
 	}
 	flag := c.flag("--max-clients if it is set, or else the members' CPUs")
 	return leases.QuotaUse{Resource: leases.QuotaClients, Used: used, Limit: c.Limit, Flag: flag}, c
@@ -140,6 +169,13 @@ func (l *ClientLimit) Here() int {
 	return l.here
 }
 
+// HereByRule returns a copy of the counts that make up Here.
+func (l *ClientLimit) HereByRule() RuleClients {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return maps.Clone(l.byRule)
+}
+
 // Cluster returns the clients of the whole cluster, and their limit or 0.
 func (l *ClientLimit) Cluster() (clients, limit int) {
 	l.mu.Lock()
@@ -148,17 +184,17 @@ func (l *ClientLimit) Cluster() (clients, limit int) {
 	return all.Used, all.Limit
 }
 
-// Use returns the cluster's use of the limit, and that of each rule on this member.
+// Use returns the cluster's use of the limit, and that of each rule.
 func (l *ClientLimit) Use(rules []*leases.Quota) []leases.QuotaUse {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	cluster, _ := l.clusterUse()
+	cluster, c := l.clusterUse()
 	if cluster.Limit == 0 {
 		return nil
 	}
 	all := []leases.QuotaUse{cluster}
 	for _, q := range rules {
-		all = append(all, q.Use(leases.QuotaClients, l.byRule[q.ID], cluster.Limit))
+		all = append(all, q.Use(leases.QuotaClients, l.ruleUse(q, c), cluster.Limit))
 	}
 	return all
 }

@@ -15,7 +15,8 @@ func TestClientLimit(t *testing.T) {
 		g, connect := ticketGate(1024)
 		elsewhere, limit := 0, 64
 		g.Total = 1024
-		g.Clients.Capacity = func(int) Capacity { return Capacity{limit, limit < 100, elsewhere} }
+		spread := RuleClients{ruleKey(&leases.Quota{ID: "spread"}): 8}
+		g.Clients.Capacity = func(int) Capacity { return Capacity{limit, limit < 100, elsewhere, []RuleClients{spread, spread}} }
 		client := func(rule string, percent int) *gatedConn {
 			c := connect(0)
 			Authenticated(c.LocalAddr(), &leases.Quota{ID: rule, Percent: percent})
@@ -36,7 +37,8 @@ func TestClientLimit(t *testing.T) {
 			}
 		}
 		fill("a rule's quota", "tenant", 25, 16)
-		elsewhere = 40
+		fill("the reserve of a rule whose quota is used on other members", "spread", 25, 2)
+		elsewhere = 38
 		fill("the cluster's limit", "all", 100, 8)
 		fill("another rule's reserve", "billing", 25, 2)
 
@@ -44,8 +46,8 @@ func TestClientLimit(t *testing.T) {
 			t.Errorf("a client's second acquire: %v", err)
 		}
 		end, err := BeginSession(client("tenant", 25).LocalAddr(), false)
-		if err != nil || g.Clients.Here() != 27 {
-			t.Fatalf("a holder that reconnects: got %v and %d clients, want 27", err, g.Clients.Here())
+		if err != nil || g.Clients.Here() != 29 {
+			t.Fatalf("a holder that reconnects: got %v and %d clients, want 29", err, g.Clients.Here())
 		}
 		end()
 

@@ -64,7 +64,7 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 		certs:        map[*gatedConn]*x509.Certificate{},
 		sources:      map[string]struct{}{},
 		Clients: ClientLimit{
-			byRule:    map[string]int{},
+			byRule:    RuleClients{},
 			Capacity:  func(int) Capacity { return Capacity{} },
 			OnRefusal: func() {},
 		},

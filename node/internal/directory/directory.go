@@ -74,6 +74,7 @@ type Peer struct {
 
 	DomainQuotas []*coorddv1.QuotaUse // as reported by the peer; read-only
 	Settings     map[string]string    // likewise
+	RuleClients  map[uint64]uint32    // likewise
 }
 
 // New returns an empty Directory.

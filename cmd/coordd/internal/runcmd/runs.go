@@ -114,7 +114,7 @@ func (v runsView) WriteText(w io.Writer) {
 			"a recovery may have lost records, so no key starts; see coordd arbiter accept-lost-runs --help")
 	}
 	if len(v.Runs) == 0 {
-		fmt.Fprintln(w, "no runs are recorded; coordd runs list shows the jobs, and with only a NAME the missed times")
+		fmt.Fprintln(w, "no runs are recorded; coordd runs list without arguments shows the jobs")
 		return
 	}
 	cli.WriteTable(w, "KEY\tOUTCOME\tATTEMPT\tSTARTED\tTOOK\tTOKEN\tHOLDER", v.Runs, func(r runs.Run) []string {

@@ -9,13 +9,14 @@
 package peerv1
 
 import (
+	reflect "reflect"
+	sync "sync"
+	unsafe "unsafe"
+
 	v1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	v11 "github.com/coordd/coordd/transport/api/coordd/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
-	reflect "reflect"
-	sync "sync"
-	unsafe "unsafe"
 )
 
 const (
@@ -1532,16 +1533,17 @@ type HelloResponse struct {
 	FailedStores       []string               `protobuf:"bytes,19,rep,name=failed_stores,json=failedStores,proto3" json:"failed_stores,omitempty"` // the stores of the arbiter that the node cannot use
 	StoreErrors        []string               `protobuf:"bytes,20,rep,name=store_errors,json=storeErrors,proto3" json:"store_errors,omitempty"`    // the error of each of failed_stores
 	Security           *Security              `protobuf:"bytes,21,opt,name=security,proto3" json:"security,omitempty"`
-	Clients            uint32                 `protobuf:"varint,22,opt,name=clients,proto3" json:"clients,omitempty"`                                                                            // the node's connections that count against --max-clients
-	ClientCapacity     uint32                 `protobuf:"varint,23,opt,name=client_capacity,json=clientCapacity,proto3" json:"client_capacity,omitempty"`                                        // the clients for which the node gets enough CPU; 0 if unknown
-	ShortOfCpu         bool                   `protobuf:"varint,24,opt,name=short_of_cpu,json=shortOfCpu,proto3" json:"short_of_cpu,omitempty"`                                                  // other programs starve the node
-	DomainQuotas       []*v11.QuotaUse        `protobuf:"bytes,26,rep,name=domain_quotas,json=domainQuotas,proto3" json:"domain_quotas,omitempty"`                                               // the fullest ones in the node's domains, up to 16; only for status
-	TicketKey          []byte                 `protobuf:"bytes,27,opt,name=ticket_key,json=ticketKey,proto3" json:"ticket_key,omitempty"`                                                        // the node's secret for reconnect tickets; empty if its policy revokes nobody
-	ArbiterRoundTripUs uint32                 `protobuf:"varint,28,opt,name=arbiter_round_trip_us,json=arbiterRoundTripUs,proto3" json:"arbiter_round_trip_us,omitempty"`                        // as in coordd.v1.Member
-	NowUnixMs          int64                  `protobuf:"varint,29,opt,name=now_unix_ms,json=nowUnixMs,proto3" json:"now_unix_ms,omitempty"`                                                     // by the node's own clock
-	AgreedUnixMs       int64                  `protobuf:"varint,30,opt,name=agreed_unix_ms,json=agreedUnixMs,proto3" json:"agreed_unix_ms,omitempty"`                                            // by the clocks of the latest majority that agreed; 0 if none is known
-	Settings           map[string]string      `protobuf:"bytes,31,rep,name=settings,proto3" json:"settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // as in coordd.v1.Member
-	DataDirError       string                 `protobuf:"bytes,32,opt,name=data_dir_error,json=dataDirError,proto3" json:"data_dir_error,omitempty"`                                             // as in coordd.v1.Member
+	Clients            uint32                 `protobuf:"varint,22,opt,name=clients,proto3" json:"clients,omitempty"`                                                                                                        // the node's connections that count against --max-clients
+	ClientCapacity     uint32                 `protobuf:"varint,23,opt,name=client_capacity,json=clientCapacity,proto3" json:"client_capacity,omitempty"`                                                                    // the clients for which the node gets enough CPU; 0 if unknown
+	ShortOfCpu         bool                   `protobuf:"varint,24,opt,name=short_of_cpu,json=shortOfCpu,proto3" json:"short_of_cpu,omitempty"`                                                                              // other programs starve the node
+	DomainQuotas       []*v11.QuotaUse        `protobuf:"bytes,26,rep,name=domain_quotas,json=domainQuotas,proto3" json:"domain_quotas,omitempty"`                                                                           // the fullest ones in the node's domains, up to 16; only for status
+	TicketKey          []byte                 `protobuf:"bytes,27,opt,name=ticket_key,json=ticketKey,proto3" json:"ticket_key,omitempty"`                                                                                    // the node's secret for reconnect tickets; empty if its policy revokes nobody
+	ArbiterRoundTripUs uint32                 `protobuf:"varint,28,opt,name=arbiter_round_trip_us,json=arbiterRoundTripUs,proto3" json:"arbiter_round_trip_us,omitempty"`                                                    // as in coordd.v1.Member
+	NowUnixMs          int64                  `protobuf:"varint,29,opt,name=now_unix_ms,json=nowUnixMs,proto3" json:"now_unix_ms,omitempty"`                                                                                 // by the node's own clock
+	AgreedUnixMs       int64                  `protobuf:"varint,30,opt,name=agreed_unix_ms,json=agreedUnixMs,proto3" json:"agreed_unix_ms,omitempty"`                                                                        // by the clocks of the latest majority that agreed; 0 if none is known
+	Settings           map[string]string      `protobuf:"bytes,31,rep,name=settings,proto3" json:"settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`                             // as in coordd.v1.Member
+	DataDirError       string                 `protobuf:"bytes,32,opt,name=data_dir_error,json=dataDirError,proto3" json:"data_dir_error,omitempty"`                                                                         // as in coordd.v1.Member
+	RuleClients        map[uint64]uint32      `protobuf:"bytes,33,rep,name=rule_clients,json=ruleClients,proto3" json:"rule_clients,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // divides clients by a hash of their policy rule
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1777,6 +1779,13 @@ func (x *HelloResponse) GetDataDirError() string {
 		return x.DataDirError
 	}
 	return ""
+}
+
+func (x *HelloResponse) GetRuleClients() map[uint64]uint32 {
+	if x != nil {
+		return x.RuleClients
+	}
+	return nil
 }
 
 // Security has the fields of coordd.v1.Member with the same names.
@@ -2278,7 +2287,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xa4\t\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xb7\n" +
+	"\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -2314,10 +2324,14 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\vnow_unix_ms\x18\x1d \x01(\x03R\tnowUnixMs\x12$\n" +
 	"\x0eagreed_unix_ms\x18\x1e \x01(\x03R\fagreedUnixMs\x12G\n" +
 	"\bsettings\x18\x1f \x03(\v2+.coordd.peer.v1.HelloResponse.SettingsEntryR\bsettings\x12$\n" +
-	"\x0edata_dir_error\x18  \x01(\tR\fdataDirError\x1a;\n" +
+	"\x0edata_dir_error\x18  \x01(\tR\fdataDirError\x12Q\n" +
+	"\frule_clients\x18! \x03(\v2..coordd.peer.v1.HelloResponse.RuleClientsEntryR\vruleClients\x1a;\n" +
 	"\rSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01J\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\xea\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a>\n" +
+	"\x10RuleClientsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01J\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\xea\x01\n" +
 	"\bSecurity\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18\x01 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
 	"\x10policy_unhealthy\x18\x02 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
@@ -2366,102 +2380,107 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
-var file_coordd_peer_v1_peer_proto_goTypes = []any{
-	(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
-	(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
-	(*SurveyRequest)(nil),                  // 2: coordd.peer.v1.SurveyRequest
-	(*SurveyResponse)(nil),                 // 3: coordd.peer.v1.SurveyResponse
-	(*DelegateRequest)(nil),                // 4: coordd.peer.v1.DelegateRequest
-	(*DelegateResponse)(nil),               // 5: coordd.peer.v1.DelegateResponse
-	(*TakeDomainRequest)(nil),              // 6: coordd.peer.v1.TakeDomainRequest
-	(*TakeDomainResponse)(nil),             // 7: coordd.peer.v1.TakeDomainResponse
-	(*Domain)(nil),                         // 8: coordd.peer.v1.Domain
-	(*StreamFrame)(nil),                    // 9: coordd.peer.v1.StreamFrame
-	(*StreamHandshake)(nil),                // 10: coordd.peer.v1.StreamHandshake
-	(*StreamFragment)(nil),                 // 11: coordd.peer.v1.StreamFragment
-	(*PromiseRequest)(nil),                 // 12: coordd.peer.v1.PromiseRequest
-	(*PromiseResponse)(nil),                // 13: coordd.peer.v1.PromiseResponse
-	(*ForwardRenewalsRequest)(nil),         // 14: coordd.peer.v1.ForwardRenewalsRequest
-	(*ForwardRenewalsResponse)(nil),        // 15: coordd.peer.v1.ForwardRenewalsResponse
-	(*AdminRequest)(nil),                   // 16: coordd.peer.v1.AdminRequest
-	(*AdminResponse)(nil),                  // 17: coordd.peer.v1.AdminResponse
-	(*Node)(nil),                           // 18: coordd.peer.v1.Node
-	(*HelloRequest)(nil),                   // 19: coordd.peer.v1.HelloRequest
-	(*HelloResponse)(nil),                  // 20: coordd.peer.v1.HelloResponse
-	(*Security)(nil),                       // 21: coordd.peer.v1.Security
-	(*JoinRequest)(nil),                    // 22: coordd.peer.v1.JoinRequest
-	(*JoinResponse)(nil),                   // 23: coordd.peer.v1.JoinResponse
-	(*ConfirmRequest)(nil),                 // 24: coordd.peer.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),                // 25: coordd.peer.v1.ConfirmResponse
-	(*ForwardRenewalsRequest_Renewal)(nil), // 26: coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	nil,                                    // 27: coordd.peer.v1.HelloResponse.SettingsEntry
-	(*v1.RemoveRequest)(nil),               // 28: coordd.admin.v1.RemoveRequest
-	(*v1.TransferLeadershipRequest)(nil),   // 29: coordd.admin.v1.TransferLeadershipRequest
-	(*v1.BreakRequest)(nil),                // 30: coordd.admin.v1.BreakRequest
-	(*v1.HandoverRequest)(nil),             // 31: coordd.admin.v1.HandoverRequest
-	(*v1.AdoptRequest)(nil),                // 32: coordd.admin.v1.AdoptRequest
-	(*v1.RaiseEpochRequest)(nil),           // 33: coordd.admin.v1.RaiseEpochRequest
-	(*v1.RemoveResponse)(nil),              // 34: coordd.admin.v1.RemoveResponse
-	(*v1.TransferLeadershipResponse)(nil),  // 35: coordd.admin.v1.TransferLeadershipResponse
-	(*v1.BreakResponse)(nil),               // 36: coordd.admin.v1.BreakResponse
-	(*v1.HandoverResponse)(nil),            // 37: coordd.admin.v1.HandoverResponse
-	(*v1.AdoptResponse)(nil),               // 38: coordd.admin.v1.AdoptResponse
-	(*v1.RaiseEpochResponse)(nil),          // 39: coordd.admin.v1.RaiseEpochResponse
-	(*v11.QuotaUse)(nil),                   // 40: coordd.v1.QuotaUse
-}
+var (
+	file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+	file_coordd_peer_v1_peer_proto_goTypes  = []any{
+		(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
+		(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
+		(*SurveyRequest)(nil),                  // 2: coordd.peer.v1.SurveyRequest
+		(*SurveyResponse)(nil),                 // 3: coordd.peer.v1.SurveyResponse
+		(*DelegateRequest)(nil),                // 4: coordd.peer.v1.DelegateRequest
+		(*DelegateResponse)(nil),               // 5: coordd.peer.v1.DelegateResponse
+		(*TakeDomainRequest)(nil),              // 6: coordd.peer.v1.TakeDomainRequest
+		(*TakeDomainResponse)(nil),             // 7: coordd.peer.v1.TakeDomainResponse
+		(*Domain)(nil),                         // 8: coordd.peer.v1.Domain
+		(*StreamFrame)(nil),                    // 9: coordd.peer.v1.StreamFrame
+		(*StreamHandshake)(nil),                // 10: coordd.peer.v1.StreamHandshake
+		(*StreamFragment)(nil),                 // 11: coordd.peer.v1.StreamFragment
+		(*PromiseRequest)(nil),                 // 12: coordd.peer.v1.PromiseRequest
+		(*PromiseResponse)(nil),                // 13: coordd.peer.v1.PromiseResponse
+		(*ForwardRenewalsRequest)(nil),         // 14: coordd.peer.v1.ForwardRenewalsRequest
+		(*ForwardRenewalsResponse)(nil),        // 15: coordd.peer.v1.ForwardRenewalsResponse
+		(*AdminRequest)(nil),                   // 16: coordd.peer.v1.AdminRequest
+		(*AdminResponse)(nil),                  // 17: coordd.peer.v1.AdminResponse
+		(*Node)(nil),                           // 18: coordd.peer.v1.Node
+		(*HelloRequest)(nil),                   // 19: coordd.peer.v1.HelloRequest
+		(*HelloResponse)(nil),                  // 20: coordd.peer.v1.HelloResponse
+		(*Security)(nil),                       // 21: coordd.peer.v1.Security
+		(*JoinRequest)(nil),                    // 22: coordd.peer.v1.JoinRequest
+		(*JoinResponse)(nil),                   // 23: coordd.peer.v1.JoinResponse
+		(*ConfirmRequest)(nil),                 // 24: coordd.peer.v1.ConfirmRequest
+		(*ConfirmResponse)(nil),                // 25: coordd.peer.v1.ConfirmResponse
+		(*ForwardRenewalsRequest_Renewal)(nil), // 26: coordd.peer.v1.ForwardRenewalsRequest.Renewal
+		nil,                                    // 27: coordd.peer.v1.HelloResponse.SettingsEntry
+		nil,                                    // 28: coordd.peer.v1.HelloResponse.RuleClientsEntry
+		(*v1.RemoveRequest)(nil),               // 29: coordd.admin.v1.RemoveRequest
+		(*v1.TransferLeadershipRequest)(nil),   // 30: coordd.admin.v1.TransferLeadershipRequest
+		(*v1.BreakRequest)(nil),                // 31: coordd.admin.v1.BreakRequest
+		(*v1.HandoverRequest)(nil),             // 32: coordd.admin.v1.HandoverRequest
+		(*v1.AdoptRequest)(nil),                // 33: coordd.admin.v1.AdoptRequest
+		(*v1.RaiseEpochRequest)(nil),           // 34: coordd.admin.v1.RaiseEpochRequest
+		(*v1.RemoveResponse)(nil),              // 35: coordd.admin.v1.RemoveResponse
+		(*v1.TransferLeadershipResponse)(nil),  // 36: coordd.admin.v1.TransferLeadershipResponse
+		(*v1.BreakResponse)(nil),               // 37: coordd.admin.v1.BreakResponse
+		(*v1.HandoverResponse)(nil),            // 38: coordd.admin.v1.HandoverResponse
+		(*v1.AdoptResponse)(nil),               // 39: coordd.admin.v1.AdoptResponse
+		(*v1.RaiseEpochResponse)(nil),          // 40: coordd.admin.v1.RaiseEpochResponse
+		(*v11.QuotaUse)(nil),                   // 41: coordd.v1.QuotaUse
+	}
+)
+
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
 	10, // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
 	11, // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
 	26, // 2: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	28, // 3: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
-	29, // 4: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
-	30, // 5: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
-	31, // 6: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
-	32, // 7: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
-	33, // 8: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
-	34, // 9: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
-	35, // 10: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
-	36, // 11: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
-	37, // 12: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
-	38, // 13: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
-	39, // 14: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
+	29, // 3: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
+	30, // 4: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
+	31, // 5: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
+	32, // 6: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
+	33, // 7: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
+	34, // 8: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
+	35, // 9: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
+	36, // 10: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
+	37, // 11: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
+	38, // 12: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
+	39, // 13: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
+	40, // 14: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
 	18, // 15: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
 	18, // 16: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
 	18, // 17: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
 	18, // 18: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
 	8,  // 19: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
 	21, // 20: coordd.peer.v1.HelloResponse.security:type_name -> coordd.peer.v1.Security
-	40, // 21: coordd.peer.v1.HelloResponse.domain_quotas:type_name -> coordd.v1.QuotaUse
+	41, // 21: coordd.peer.v1.HelloResponse.domain_quotas:type_name -> coordd.v1.QuotaUse
 	27, // 22: coordd.peer.v1.HelloResponse.settings:type_name -> coordd.peer.v1.HelloResponse.SettingsEntry
-	18, // 23: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
-	19, // 24: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
-	22, // 25: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
-	24, // 26: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	12, // 27: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
-	2,  // 28: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
-	14, // 29: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
-	4,  // 30: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
-	6,  // 31: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
-	16, // 32: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
-	0,  // 33: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
-	9,  // 34: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
-	20, // 35: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
-	23, // 36: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
-	25, // 37: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	13, // 38: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
-	3,  // 39: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
-	15, // 40: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
-	5,  // 41: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
-	7,  // 42: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
-	17, // 43: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
-	1,  // 44: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
-	9,  // 45: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
-	35, // [35:46] is the sub-list for method output_type
-	24, // [24:35] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	28, // 23: coordd.peer.v1.HelloResponse.rule_clients:type_name -> coordd.peer.v1.HelloResponse.RuleClientsEntry
+	18, // 24: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
+	19, // 25: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
+	22, // 26: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
+	24, // 27: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
+	12, // 28: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
+	2,  // 29: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
+	14, // 30: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
+	4,  // 31: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
+	6,  // 32: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
+	16, // 33: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
+	0,  // 34: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
+	9,  // 35: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
+	20, // 36: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
+	23, // 37: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
+	25, // 38: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
+	13, // 39: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
+	3,  // 40: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
+	15, // 41: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
+	5,  // 42: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
+	7,  // 43: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
+	17, // 44: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
+	1,  // 45: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
+	9,  // 46: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
+	36, // [36:47] is the sub-list for method output_type
+	25, // [25:36] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_coordd_peer_v1_peer_proto_init() }
@@ -2480,7 +2499,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_peer_v1_peer_proto_rawDesc), len(file_coordd_peer_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
