@@ -218,14 +218,10 @@ func (s *Store) update(
 		if err != nil || next == old {
 			return old, err
 		}
-		if err := s.guardBucket(ctx, b, key, next); err != nil {
-			return old, err
-		}
-		if b.Version == 0 && !next.FinishedAt.IsZero() { // its mark must follow the bucket, and precede the result (O6)
-			if err := b.write(ctx, encode(b)); err != nil && !errors.Is(err, arbiter.ErrConflict) {
-				return old, unreachable(err)
-			}
+		if err := s.guardBucket(ctx, &b, key, next); errors.Is(err, arbiter.ErrConflict) {
 			continue
+		} else if err != nil {
+			return old, err
 		}
 		if !b.set(key, next, s.now(), s.cfg.Retention) {
 			return old, errs.Advise(&leases.ExhaustedError{

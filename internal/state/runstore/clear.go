@@ -5,7 +5,9 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
+	"errors"
 	"slices"
+	"strings"
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/rules"
@@ -20,24 +22,18 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run,
 	}
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
+	var begun bool
 	_, err = s.update(ctx, lease, key, func(r runs.Run) (runs.Run, error) {
-		shard, err := s.loadShard(ctx, shardOf(lease))
+		attempts, err := s.attemptsToClear(ctx, lease, key, r)
 		if err != nil {
 			return r, err
 		}
-		j, latest := cmp.Or(shard.Jobs[lease], &job{}), r
-		if listed := j.get(key); listed.Token > r.Token { // the record has lost a write
-			latest = listed
-		}
-		if err := s.checkEnded(ctx, lease, latest); err != nil {
-			return r, err
-		}
-		cleared = ended(latest)
 		switch lost, err := s.clearLostTime(ctx, lease, key); {
 		case err != nil:
 			return r, err
-		case cleared.Attempt > 0:
-			return runs.Run{}, s.forget(ctx, lease, j, cleared)
+		case len(attempts) > 0:
+			cleared, begun = ended(attempts[0]), true
+			return runs.Run{}, s.forget(ctx, lease, attempts)
 		case lost:
 			cleared = runs.Run{Key: key, Outcome: runs.Missed, StartedAt: runs.ScheduledTime(key)}
 			return r, nil
@@ -45,7 +41,51 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (cleared runs.Run,
 		return r, errs.Errorf(leases.ErrInvalid,
 			"no run of %q is recorded for key %q; coordd runs list shows the keys", lease, key)
 	})
+	if begun && errors.Is(err, leases.ErrUnavailable) {
+		err = unknownOutcome("the key may be partly cleared", err)
+	}
 	return cleared, err
+}
+
+// attemptsToClear returns a key's record r, its later run in the summary, and their copies under other keys. It fails
+// if the key is still running.
+func (s *Store) attemptsToClear(ctx context.Context, lease, key string, r runs.Run) (all []runs.Run, _ error) {
+	shard, err := s.loadShard(ctx, shardOf(lease))
+	if err != nil {
+		return nil, err
+	}
+	j := cmp.Or(shard.Jobs[lease], &job{})
+	if r.Attempt > 0 {
+		all = append(all, r)
+	}
+	if listed := j.get(key); listed.Token > r.Token { // the record has lost a write, or is a copy
+		all = append(all, listed)
+	}
+	for _, own := range all {
+		if err := s.checkEnded(ctx, lease, own); err != nil {
+			return nil, err
+		}
+		for _, other := range j.runs() {
+			if other.Key == key || attemptID(other) != attemptID(own) {
+				continue
+			} else if other.FinishedAt.IsZero() { // its result may have reached only the record
+				if other, err = s.reload(ctx, lease, other); err != nil {
+					return nil, err
+				}
+			}
+			if j.isCopy(own, other) {
+				all = append(all, other)
+			}
+		}
+	}
+	return all, nil
+}
+
+// isCopy reports whether doneBeforeSchedule may have stored one of two runs with the same attemptID for the other.
+func (j *job) isCopy(a, b runs.Run) bool {
+	return a.Outcome == runs.Completed && b.Outcome == runs.Completed && a.FinishedAt.Equal(b.FinishedAt) &&
+		!strings.HasPrefix(a.Key, runs.ManualPrefix) && !strings.HasPrefix(b.Key, runs.ManualPrefix) &&
+		j.hasTime(runs.ScheduledTime(a.Key)) != j.hasTime(runs.ScheduledTime(b.Key))
 }
 
 // checkEnded fails if r is still running.
@@ -60,23 +100,24 @@ func (s *Store) checkEnded(ctx context.Context, lease string, r runs.Run) error 
 		leases.ErrHeld, r.Key, r.Owner)
 }
 
-// forget precedes the deletion of r's record, which a start or a result could otherwise restore. The mark goes
-// first, because the summary j may have the only copy of r for a retry to find.
-func (s *Store) forget(ctx context.Context, lease string, j *job, r runs.Run) error {
+// forget precedes the deletion of a record, which a start or a result could otherwise restore. The mark goes first,
+// because the summary may have the only copy of an attempt for a retry to find.
+func (s *Store) forget(ctx context.Context, lease string, attempts []runs.Run) error {
 	err := s.changeMark(ctx, lease, func(m *jobMark) {
-		if !s.rules.On(rules.MarkCleared) {
-			return
-		}
-		m.addCleared(r)
-		for _, listed := range j.Recent {
-			if isCopy(listed.run(), r) {
-				m.addCleared(listed.run())
+		for _, r := range attempts {
+			if s.rules.On(rules.MarkCleared) {
+				m.addCleared(r)
 			}
 		}
 	})
-	if err == nil {
-		_, err = s.changeJob(ctx, lease, func(j *job) { j.forget(r) })
+	if err != nil {
+		return err
 	}
+	_, err = s.changeJob(ctx, lease, func(j *job) {
+		for _, r := range slices.Backward(attempts) { // the summary names only the last one
+			j.forget(r)
+		}
+	})
 	return err
 }
 

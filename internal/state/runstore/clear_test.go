@@ -47,7 +47,9 @@ func TestDelayedWritesDoNotUndoAClear(t *testing.T) {
 			f.memory.Delete(f.bucketKey("job", bucketOf("k")))
 			f.wantAccepted(t)
 			f.failKey(f.markKey("job"))
-			f.Clear(ctx, "job", "k")
+			if _, err := f.Clear(ctx, "job", "k"); err != nil && !errors.Is(err, leases.ErrUnknownOutcome) {
+				t.Errorf("a clear that has begun: got %v, want %v", err, leases.ErrUnknownOutcome)
+			}
 			f.arbiter.SetPlan(nil)
 			f.Clear(ctx, "job", "k")
 			f.Finish(ctx, h, 1, runs.Result{})
@@ -71,6 +73,33 @@ func TestClearCoversASummaryThatIsAheadOfTheRecord(t *testing.T) {
 	backup.Restore(f.memory, "c/runs/")
 	if _, err := f.Clear(t.Context(), "job", "k"); err != nil || !f.complete(t, "k") {
 		t.Errorf("got %v, want a key that runs again", err)
+	}
+}
+
+func TestClearCoversACopyThatReplacedALaterAttempt(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	date, scheduled := f.grant("2026-01-01"), runs.ScheduledKey(f.now)
+	f.Start(ctx, date, false)
+	f.schedule(t, "@daily")
+	f.Start(ctx, f.grant(scheduled), false)
+	if f.Finish(ctx, date, 1, runs.Result{}); f.complete(t, scheduled) {
+		t.Fatal("the date's work ran again")
+	}
+	if r, err := f.Clear(ctx, "job", scheduled); r.Outcome != runs.Completed || !f.complete(t, scheduled) {
+		t.Errorf("got %v, %v, want the completed run, and a key that runs again", r, err)
+	}
+}
+
+func TestClearKeepsAnotherKeyWithTheSameTimes(t *testing.T) {
+	f, ctx := newFixture(), t.Context()
+	h := f.grant("")
+	for _, h.Key = range []string{"2026-01-01", "2025-12-01T00:00:00Z"} {
+		f.Start(ctx, h, false)
+		f.Finish(ctx, h, 1, runs.Result{})
+	}
+	f.Clear(ctx, "job", h.Key)
+	if f.schedule(t, "@daily"); f.complete(t, runs.ScheduledKey(f.now)) {
+		t.Error("the date's work ran again")
 	}
 }
 

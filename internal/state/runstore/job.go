@@ -147,21 +147,14 @@ func (j *job) latestToken() uint64 { return j.latestAttempt().Token }
 // attemptID identifies an attempt, but one holder may start several keys at the same time.
 func attemptID(r runs.Run) string { return fmt.Sprint(uint64(r.Token), "/", r.StartedAt.UnixMilli()) }
 
-// isCopy reports whether a and b are one attempt, which doneBeforeSchedule may have stored under a second key.
-func isCopy(a, b runs.Run) bool {
-	return attemptID(a) == attemptID(b) &&
-		!strings.HasPrefix(a.Key, runs.ManualPrefix) && !strings.HasPrefix(b.Key, runs.ManualPrefix) &&
-		!cmp.Or(runs.ScheduledTime(a.Key), runs.ScheduledTime(b.Key)).IsZero()
-}
-
-// forget removes a run that was cleared, under any key, but not a later one with its key.
+// forget removes a run that was cleared, but not a later one with its key.
 func (j *job) forget(cleared runs.Run) {
 	if runs.ScheduledTime(cleared.Key).UnixMilli() == j.LastCompleted {
 		j.LastCompleted = 0
 	}
 	j.Cleared, j.ClearedKey = attemptID(cleared), keyID(cleared.Key)
 	j.Recent = slices.DeleteFunc(j.Recent, func(r record) bool {
-		return isCopy(r.run(), cleared) || r.Key == cleared.Key && r.Token <= uint64(cleared.Token)
+		return r.Key == cleared.Key && r.Token <= uint64(cleared.Token)
 	})
 }
 

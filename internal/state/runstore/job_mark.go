@@ -74,7 +74,7 @@ func (s *Store) loadMark(ctx context.Context, lease string) (storedMark, error) 
 		if err := s.checkScope(ctx, r); err != nil {
 			return m, err
 		}
-		m.LostBefore = r.scope.Recovery + 1
+		m.LostBefore, m.UnsavedDropped = r.scope.Recovery+1, s.now().UnixMilli()
 		if err := r.write(ctx, encode(m.jobMark)); err != nil && !errors.Is(err, arbiter.ErrConflict) {
 			return m, unreachable(err)
 		}

@@ -317,7 +317,9 @@ func (s *Store) rebuildJob(ctx context.Context, lease string, mark storedMark, t
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), listTimeout)
 		defer cancel()
-		all, err = s.loadAll(ctx, lease, false)
+		var damage error
+		all, damage, err = s.loadAll(ctx, lease)
+		err = cmp.Or(damage, err)
 		if s.runLists.Leave(); err != nil {
 			return job{}, err
 		}

@@ -483,19 +483,34 @@ func TestUnsavedRunsAreFoundAfterTheMarkDropsThem(t *testing.T) {
 	}
 }
 
-func TestUnsavedRunIsFoundAfterTheMarkIsDamaged(t *testing.T) {
-	for _, overwritten := range []bool{false, true} {
-		f, ctx := newFixture(), t.Context()
+func TestUnsavedRunIsFoundAfterTheMarkIsLost(t *testing.T) {
+	ctx, recent := t.Context(), runs.ListRequest{Lease: "job", Key: runs.NoKey, Limit: runs.MaxPage, Recent: true}
+	replace := func(f *fixture, key string, data []byte) []byte {
+		r, _ := f.read(ctx, key)
+		r.write(ctx, data)
+		return r.Data
+	}
+	damage := func(f *fixture) { replace(f, f.markKey("job"), []byte("junk")) }
+	for name, lose := range map[string]func(*fixture){
+		"damaged":                 damage,
+		"damaged and overwritten": func(f *fixture) { damage(f); f.Clear(ctx, "job", "later0") },
+		"deleted":                 func(f *fixture) { f.memory.Delete(f.markKey("job")); f.loadMark(ctx, "job"); f.wantAccepted(t) },
+		"damaged while the record was too": func(f *fixture) {
+			damage(f)
+			bucket := f.bucketKey("job", bucketOf("unsaved"))
+			data := replace(f, bucket, []byte("junk"))
+			f.List(ctx, recent)
+			replace(f, bucket, data)
+		},
+	} {
+		f := newFixture()
+		f.withFloors()
 		f.finishUnlisted(t, "unsaved", runs.Result{ExitCode: runs.ExitUnsaved})
 		f.completeMany(t, "later")
-		mark, _ := f.loadMark(ctx, "job")
-		if mark.write(ctx, []byte("junk")); overwritten {
-			f.Clear(ctx, "job", "later0")
-		}
+		lose(f)
 		for _, when := range []string{"at first", "without a read of all records"} {
-			page, err := f.List(ctx, runs.ListRequest{Lease: "job", Key: runs.NoKey, Limit: runs.MaxPage, Recent: true})
-			if !slices.ContainsFunc(page.Runs, runs.Run.Unsaved) {
-				t.Errorf("overwritten %v, %s: got %v and no unsaved run", overwritten, when, err)
+			if page, err := f.List(ctx, recent); !slices.ContainsFunc(page.Runs, runs.Run.Unsaved) {
+				t.Errorf("%s, %s: got %v and no unsaved run", name, when, err)
 			}
 			f.failKey(f.bucketKey("job", bucketOf("unused")))
 		}

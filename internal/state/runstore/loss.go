@@ -181,20 +181,28 @@ func usedKey(cluster, bucketKey string) string {
 }
 
 // guardBucket precedes a write of next to b (O6). It refuses to create a lost bucket again, and marks a
-// bucket as used before its first result.
-func (s *Store) guardBucket(ctx context.Context, b bucket, key string, next runs.Run) error {
-	switch {
-	case b.Version == 0:
-		if lost, err := s.lost(ctx, b.key); !lost && !b.rolledBack() {
+// bucket as used before its first result. It returns arbiter.ErrConflict if b has changed.
+func (s *Store) guardBucket(ctx context.Context, b *bucket, key string, next runs.Run) error {
+	if b.Version == 0 {
+		if lost, err := s.lost(ctx, b.key); lost || b.rolledBack() {
+			return errs.Errorf(runs.ErrRecordsLost,
+				"%v with register %s, so %s; %s", runs.ErrRecordsLost, b.key, lossRisk(key), s.acceptAdvice(b.Lease))
+		} else if err != nil {
 			return err
 		}
-		return errs.Errorf(runs.ErrRecordsLost,
-			"%v with register %s, so %s; %s", runs.ErrRecordsLost, b.key, lossRisk(key), s.acceptAdvice(b.Lease))
-	case !next.FinishedAt.IsZero() && !slices.ContainsFunc(b.Records, func(r record) bool { return r.Finished != 0 }):
-		_, err := createMark(ctx, b.store, usedKey(s.cfg.Cluster, b.key))
-		return err
 	}
-	return nil
+	if next.FinishedAt.IsZero() || slices.ContainsFunc(b.Records, func(r record) bool { return r.Finished != 0 }) {
+		return nil
+	}
+	if b.Version == 0 { // a mark without its bucket would show a loss
+		if err := b.advance(ctx, encode(b)); errors.Is(err, arbiter.ErrConflict) {
+			return err
+		} else if err != nil {
+			return unreachable(err)
+		}
+	}
+	_, err := createMark(ctx, b.store, usedKey(s.cfg.Cluster, b.key))
+	return err
 }
 
 // lost reports whether a bucket has been deleted.

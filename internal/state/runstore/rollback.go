@@ -50,7 +50,10 @@ func (r register) rolledBack() bool { return r.Version < r.floor }
 
 // write replaces the register with one conditional write. The new version is above the floor, so the
 // caller must first have recorded a rollback that matters.
-func (r register) write(ctx context.Context, data []byte) error {
+func (r register) write(ctx context.Context, data []byte) error { return r.advance(ctx, data) }
+
+// advance is like write, and lets r stand for a read of the result.
+func (r *register) advance(ctx context.Context, data []byte) error {
 	w, next := arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: r.Nonce, Data: data}, max(r.Version, r.floor)+1
 	if r.rolledBack() {
 		w.Version = next
@@ -58,6 +61,7 @@ func (r register) write(ctx context.Context, data []byte) error {
 	err := r.store.CompareAndSwap(ctx, r.key, r.Version, w)
 	if err == nil {
 		r.scope.Raise(r.key, next)
+		r.Version, r.Nonce, r.Data = next, w.Nonce, data
 	}
 	return err
 }

@@ -373,8 +373,9 @@ func (s *Store) loadRuns(ctx context.Context, req runs.ListRequest) (found []run
 	if err := s.enterList(ctx, s.runLists, arbiterqueue.Normal); err != nil {
 		return nil, err
 	}
-	found, err = s.loadAll(ctx, req.Lease, false)
-	if s.runLists.Leave(); err != nil {
+	found, damage, err := s.loadAll(ctx, req.Lease)
+	s.runLists.Leave()
+	if err := cmp.Or(damage, err); err != nil {
 		return nil, err
 	}
 	return s.addMissed(ctx, req, found)
@@ -402,12 +403,15 @@ func (s *Store) loadKey(ctx context.Context, req runs.ListRequest) (found []runs
 // cursor returns a string that sorts as r does.
 func cursor(r runs.Run) string { return fmt.Sprintf("%015d/%s", r.StartedAt.UnixMilli(), r.Key) }
 
-// loadAll reads all of a job's records. The caller must have a place in runLists.
-func (s *Store) loadAll(ctx context.Context, lease string, skipDamaged bool) (all []runs.Run, err error) {
+// loadAll reads all of a job's records. It skips damaged buckets, and returns the error of one as damage. The caller
+// must have a place in runLists.
+func (s *Store) loadAll(ctx context.Context, lease string) (all []runs.Run, damage, err error) {
 	var found [buckets][]record
+	var damaged [buckets]error
 	err = forEach(ctx, buckets, func(ctx context.Context, i int) error {
 		b, err := s.load(ctx, lease, i)
-		if b.damaged && skipDamaged {
+		if b.damaged {
+			damaged[i] = err
 			return nil
 		}
 		found[i] = b.Records
@@ -416,7 +420,7 @@ func (s *Store) loadAll(ctx context.Context, lease string, skipDamaged bool) (al
 	for _, r := range slices.Concat(found[:]...) {
 		all = append(all, r.run())
 	}
-	return all, err
+	return all, cmp.Or(damaged[:]...), err
 }
 
 // forEach calls f concurrently with each index below n. The first error cancels the other calls.

@@ -103,7 +103,7 @@ func (s *Store) findUnsaved(ctx context.Context, lease string, mark storedMark) 
 	if err := s.enterList(ctx, s.runLists, arbiterqueue.Urgent); err != nil {
 		return nil, err
 	}
-	all, err := s.loadAll(ctx, lease, true)
+	all, damage, err := s.loadAll(ctx, lease)
 	if s.runLists.Leave(); err != nil {
 		return nil, err
 	}
@@ -111,7 +111,7 @@ func (s *Store) findUnsaved(ctx context.Context, lease string, mark storedMark) 
 	for _, r := range all {
 		mark.addUnsaved(r)
 	}
-	if mark.UnsavedDropped == 0 {
+	if mark.UnsavedDropped == 0 && damage == nil {
 		ctx, cancel := context.WithTimeout(ctx, repairTimeout)
 		defer cancel()
 		_ = mark.write(ctx, encode(mark.jobMark)) // it fails if the mark has changed since before the reads

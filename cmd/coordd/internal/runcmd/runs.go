@@ -157,7 +157,7 @@ time from before the loss run.`,
 				}
 				if view.Cleared, err = c.Runs().Clear(ctx, args[0], args[1]); errors.Is(err, leases.ErrUnknownOutcome) {
 					// a retry could clear a later run
-					unknown, err = errs.Advise(err, "check with coordd runs list"), nil
+					unknown, err = errs.Advise(err, "clear it again, unless coordd runs list shows a later run"), nil
 				}
 				return err
 			})
