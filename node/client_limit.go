@@ -39,8 +39,11 @@ func clusterCapacity(cfg *Config, cpus float64, here int, peers []directory.Peer
 		all = append(all, cmp.Or(p.ClientCapacity, nominal))
 	}
 	// Any site may have to take all clients. But one slow follower must not block every job.
-	if slices.Sort(all); len(all) > 1 && here < capacity && !cfg.overridesCPUs() {
-		capacity = all[1]
+	if slices.Sort(all); len(all) > 1 && !cfg.overridesCPUs() {
+		c.Shared = min(all[1], cmp.Or(cfg.MaxClients, all[1]))
+		if here < capacity {
+			capacity = all[1]
+		}
 	}
 	limit := cmp.Or(cfg.MaxClients, nominal)
 	c.Limit, c.Lowered = min(limit, capacity), short && capacity < limit

@@ -34,6 +34,15 @@ func TestClientLimitFollowsTheMembersCPU(t *testing.T) {
 	}
 }
 
+func TestRulesDivideTheLimitOfMostMembers(t *testing.T) {
+	peers := []directory.Peer{{ClientCapacity: 4000}, {ClientCapacity: 8000}}
+	for flag, want := range map[int]int{0: 4000, 500: 500} {
+		if got := clusterCapacity(&Config{CPUs: 0.5, MaxClients: flag}, 0.5, 0, peers); got.Shared != want {
+			t.Errorf("--max-clients %d: got %+v, want %d shared", flag, got, want)
+		}
+	}
+}
+
 func TestSmallMembersAdmitFewerClientsPerCPU(t *testing.T) {
 	for cpus, want := range map[float64]int{0.25: 500, 0.125: 125, 0.03: 20} {
 		if got := clusterCapacity(&Config{CPUs: cpus}, cpus, 0, nil); got.Limit != want || got.Lowered {

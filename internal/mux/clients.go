@@ -26,6 +26,8 @@ type Capacity struct {
 	Limit     int  // 0 for none
 	Lowered   bool // a shortage of CPU has lowered Limit
 	Elsewhere int  // the clients of the other members
+	// Shared is the limit of most members, or 0. Rules divide it if this member is smaller.
+	Shared int
 	// RulesElsewhere divides those of each member by rule. An older member reports none.
 	RulesElsewhere []RuleClients
 }
@@ -124,27 +126,29 @@ func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
 		return nil
 	}
 	own := int(l.byRule[ruleKey(rule)])
-	if own*reservedPart >= all.Limit {
-		own = l.ruleUse(rule, c)
-	}
-	if all.Used >= all.Limit && own*reservedPart >= all.Limit {
+	hasUsedReserve := own*reservedPart >= all.Limit
+	if all.Used >= all.Limit && hasUsedReserve {
 		return &leases.ExhaustedError{Resource: all.Resource, Limit: uint64(all.Limit), Flag: all.Flag}
 	}
-	if u := rule.Use(leases.QuotaClients, own, all.Limit); own >= u.Limit { // clients recognize the resource
+	u := rule.Use(leases.QuotaClients, own, all.Limit)
+	if u.Used < u.Limit && hasUsedReserve {
+		u = l.ruleUse(rule, c)
+	}
+	if u.Used >= u.Limit { // clients recognize the resource
 		flag := c.flag("the max-percent of the policy rule for " + rule.Rule)
 		return &leases.ExhaustedError{Resource: u.Resource, Limit: uint64(u.Limit), Flag: flag}
 	}
 	return nil
 }
 
-// ruleUse returns a rule's clients in the whole cluster. It must be called with mu held.
-func (l *ClientLimit) ruleUse(rule *leases.Quota, c Capacity) int {
+// ruleUse returns a rule's use in the whole cluster. It must be called with mu held.
+func (l *ClientLimit) ruleUse(rule *leases.Quota, c Capacity) leases.QuotaUse {
 	key := ruleKey(rule)
 	used := int(l.byRule[key])
 	for _, member := range c.RulesElsewhere {
 		used += int(member[key])
 	}
-	return used
+	return rule.Use(leases.QuotaClients, used, max(c.Limit, c.Shared))
 }
 
 // clusterUse returns the use of the limit, and the capacity that applies. It must be called with mu held.
@@ -194,7 +198,7 @@ func (l *ClientLimit) Use(rules []*leases.Quota) []leases.QuotaUse {
 	}
 	all := []leases.QuotaUse{cluster}
 	for _, q := range rules {
-		all = append(all, q.Use(leases.QuotaClients, l.ruleUse(q, c), cluster.Limit))
+		all = append(all, l.ruleUse(q, c))
 	}
 	return all
 }

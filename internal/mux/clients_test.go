@@ -13,10 +13,12 @@ import (
 func TestClientLimit(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		g, connect := ticketGate(1024)
-		elsewhere, limit := 0, 64
+		elsewhere, limit, shared := 0, 64, 0
 		g.Total = 1024
 		spread := RuleClients{ruleKey(&leases.Quota{ID: "spread"}): 8}
-		g.Clients.Capacity = func(int) Capacity { return Capacity{limit, limit < 100, elsewhere, []RuleClients{spread, spread}} }
+		g.Clients.Capacity = func(int) Capacity {
+			return Capacity{limit, limit < 100, elsewhere, shared, []RuleClients{spread, spread}}
+		}
 		client := func(rule string, percent int) *gatedConn {
 			c := connect(0)
 			Authenticated(c.LocalAddr(), &leases.Quota{ID: rule, Percent: percent})
@@ -38,7 +40,9 @@ func TestClientLimit(t *testing.T) {
 		}
 		fill("a rule's quota", "tenant", 25, 16)
 		fill("the reserve of a rule whose quota is used on other members", "spread", 25, 2)
-		elsewhere = 38
+		shared = 80
+		fill("that rule on a small member", "spread", 25, 2)
+		elsewhere, shared = 36, 0
 		fill("the cluster's limit", "all", 100, 8)
 		fill("another rule's reserve", "billing", 25, 2)
 
@@ -46,8 +50,8 @@ func TestClientLimit(t *testing.T) {
 			t.Errorf("a client's second acquire: %v", err)
 		}
 		end, err := BeginSession(client("tenant", 25).LocalAddr(), false)
-		if err != nil || g.Clients.Here() != 29 {
-			t.Fatalf("a holder that reconnects: got %v and %d clients, want 29", err, g.Clients.Here())
+		if err != nil || g.Clients.Here() != 31 {
+			t.Fatalf("a holder that reconnects: got %v and %d clients, want 31", err, g.Clients.Here())
 		}
 		end()
 
