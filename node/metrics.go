@@ -138,11 +138,8 @@ var statusMetrics = []statusMetric{
 		}),
 	gauge("arbiter_reachable", "1 if this node can reach the arbiter.",
 		func(s Status) float64 { return boolValue(s.Authority != nil && s.Authority.Arbiter.Reachable) }),
-	gauge(
-		"runs_blocked",
-		"1 if run --once and --checkpoint-dir start no job until an operator accepts a loss of records.",
-		func(s Status) float64 { return boolValue(s.Authority != nil && s.Authority.RunsBlocked) },
-	),
+	gauge("runs_blocked", "1 if run --once and --checkpoint-dir start no job until a loss of records is accepted.",
+		func(s Status) float64 { return boolValue(s.Authority != nil && s.Authority.RunsBlocked) }),
 	gauge("fullest_quota_ratio",
 		"Use of the fullest quota or domain, or of the client, checkpoint or topic total. At 1, new work is rejected.",
 		func(s Status) float64 { return s.FullestQuota.Ratio() }),

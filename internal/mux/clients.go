@@ -35,7 +35,7 @@ type Capacity struct {
 // RuleClients has the number of one member's clients under each policy rule, by a hash of Quota.ID.
 type RuleClients map[uint64]uint32
 
-// ruleKey outlasts a reload of the policy, and is the same on all members.
+// ruleKey is the same on all members, and after a reload that keeps the rule's subjects and names.
 func ruleKey(rule *leases.Quota) uint64 {
 	h := fnv.New64a()
 	h.Write([]byte(rule.ID))
