@@ -18,8 +18,8 @@ GUARD_MODULES := tokens/guard/sql/sqltest tokens/guard/cosmos tokens/guard/blob 
 OTHER_MODULES := client/k8slock examples/nightly-billing bench
 MODULES := . $(GUARD_MODULES) $(OTHER_MODULES)
 
-# These packages test with real clocks and processes. The first keeps both cores busy, so it runs alone.
-REALTIME := ./node ./examples/site-loss ./tests/storetest ./transport/gateway ./node/internal/gossip \
+# These packages test with real clocks and processes, so they run one at a time.
+REALTIME := ./examples/site-loss ./node ./tests/storetest ./transport/gateway ./node/internal/gossip \
 	$(addprefix ./cmd/coordd/internal/,drill/... runcmd supervisor)
 PROCESSES := ./cmd/coordd
 # Only this test has members with the race detector. In the others, it would just slow the proxies.
@@ -127,8 +127,7 @@ test-integration: ## test every module with the race detector, real processes an
 	$(STEP) 'race detector' $(RACE_ENV) $(GOTEST) $(RACE) $(OTHERS)
 	$(STEP) 'scenarios with the race detector' $(RACE_ENV) xargs -n 1 -P 2 $(GOTEST) $(RACE) $(SCENARIOS) -run <<<'$(RACE_SCENARIOS)'
 	$(STEP) 'large scenarios' $(GOTEST) -vet=off -count=1 -run '^($(LARGE_SCENARIOS))$$' $(SCENARIOS)
-	$(STEP) 'nodes with real clocks' $(RACE_ENV) $(GOTEST) $(RACE) $(firstword $(REALTIME))
-	$(STEP) 'real clocks' $(RACE_ENV) $(GOTEST) $(RACE) -p 2 $(wordlist 2,$(words $(REALTIME)),$(REALTIME))
+	$(STEP) 'real clocks' $(RACE_ENV) $(GOTEST) $(RACE) -p 1 $(REALTIME)
 	$(STEP) 'members with the race detector' $(RACE_ENV) $(GOTEST) $(RACE) -run '$(RACE_PROCESSES)' $(PROCESSES)
 	$(STEP) 'real processes' $(GOTEST) -vet=off -count=1 -timeout 30m -skip '$(RACE_PROCESSES)' $(PROCESSES)
 	$(STEP) 'guards' $(RACE_ENV) scripts/conformance .:$(GUARDS) $(GUARD_MODULES:=:./...) -- $(RACE)
