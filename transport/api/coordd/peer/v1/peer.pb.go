@@ -9,14 +9,13 @@
 package peerv1
 
 import (
-	reflect "reflect"
-	sync "sync"
-	unsafe "unsafe"
-
 	v1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	v11 "github.com/coordd/coordd/transport/api/coordd/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	reflect "reflect"
+	sync "sync"
+	unsafe "unsafe"
 )
 
 const (
@@ -2380,54 +2379,51 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var (
-	file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
-	file_coordd_peer_v1_peer_proto_goTypes  = []any{
-		(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
-		(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
-		(*SurveyRequest)(nil),                  // 2: coordd.peer.v1.SurveyRequest
-		(*SurveyResponse)(nil),                 // 3: coordd.peer.v1.SurveyResponse
-		(*DelegateRequest)(nil),                // 4: coordd.peer.v1.DelegateRequest
-		(*DelegateResponse)(nil),               // 5: coordd.peer.v1.DelegateResponse
-		(*TakeDomainRequest)(nil),              // 6: coordd.peer.v1.TakeDomainRequest
-		(*TakeDomainResponse)(nil),             // 7: coordd.peer.v1.TakeDomainResponse
-		(*Domain)(nil),                         // 8: coordd.peer.v1.Domain
-		(*StreamFrame)(nil),                    // 9: coordd.peer.v1.StreamFrame
-		(*StreamHandshake)(nil),                // 10: coordd.peer.v1.StreamHandshake
-		(*StreamFragment)(nil),                 // 11: coordd.peer.v1.StreamFragment
-		(*PromiseRequest)(nil),                 // 12: coordd.peer.v1.PromiseRequest
-		(*PromiseResponse)(nil),                // 13: coordd.peer.v1.PromiseResponse
-		(*ForwardRenewalsRequest)(nil),         // 14: coordd.peer.v1.ForwardRenewalsRequest
-		(*ForwardRenewalsResponse)(nil),        // 15: coordd.peer.v1.ForwardRenewalsResponse
-		(*AdminRequest)(nil),                   // 16: coordd.peer.v1.AdminRequest
-		(*AdminResponse)(nil),                  // 17: coordd.peer.v1.AdminResponse
-		(*Node)(nil),                           // 18: coordd.peer.v1.Node
-		(*HelloRequest)(nil),                   // 19: coordd.peer.v1.HelloRequest
-		(*HelloResponse)(nil),                  // 20: coordd.peer.v1.HelloResponse
-		(*Security)(nil),                       // 21: coordd.peer.v1.Security
-		(*JoinRequest)(nil),                    // 22: coordd.peer.v1.JoinRequest
-		(*JoinResponse)(nil),                   // 23: coordd.peer.v1.JoinResponse
-		(*ConfirmRequest)(nil),                 // 24: coordd.peer.v1.ConfirmRequest
-		(*ConfirmResponse)(nil),                // 25: coordd.peer.v1.ConfirmResponse
-		(*ForwardRenewalsRequest_Renewal)(nil), // 26: coordd.peer.v1.ForwardRenewalsRequest.Renewal
-		nil,                                    // 27: coordd.peer.v1.HelloResponse.SettingsEntry
-		nil,                                    // 28: coordd.peer.v1.HelloResponse.RuleClientsEntry
-		(*v1.RemoveRequest)(nil),               // 29: coordd.admin.v1.RemoveRequest
-		(*v1.TransferLeadershipRequest)(nil),   // 30: coordd.admin.v1.TransferLeadershipRequest
-		(*v1.BreakRequest)(nil),                // 31: coordd.admin.v1.BreakRequest
-		(*v1.HandoverRequest)(nil),             // 32: coordd.admin.v1.HandoverRequest
-		(*v1.AdoptRequest)(nil),                // 33: coordd.admin.v1.AdoptRequest
-		(*v1.RaiseEpochRequest)(nil),           // 34: coordd.admin.v1.RaiseEpochRequest
-		(*v1.RemoveResponse)(nil),              // 35: coordd.admin.v1.RemoveResponse
-		(*v1.TransferLeadershipResponse)(nil),  // 36: coordd.admin.v1.TransferLeadershipResponse
-		(*v1.BreakResponse)(nil),               // 37: coordd.admin.v1.BreakResponse
-		(*v1.HandoverResponse)(nil),            // 38: coordd.admin.v1.HandoverResponse
-		(*v1.AdoptResponse)(nil),               // 39: coordd.admin.v1.AdoptResponse
-		(*v1.RaiseEpochResponse)(nil),          // 40: coordd.admin.v1.RaiseEpochResponse
-		(*v11.QuotaUse)(nil),                   // 41: coordd.v1.QuotaUse
-	}
-)
-
+var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_coordd_peer_v1_peer_proto_goTypes = []any{
+	(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
+	(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
+	(*SurveyRequest)(nil),                  // 2: coordd.peer.v1.SurveyRequest
+	(*SurveyResponse)(nil),                 // 3: coordd.peer.v1.SurveyResponse
+	(*DelegateRequest)(nil),                // 4: coordd.peer.v1.DelegateRequest
+	(*DelegateResponse)(nil),               // 5: coordd.peer.v1.DelegateResponse
+	(*TakeDomainRequest)(nil),              // 6: coordd.peer.v1.TakeDomainRequest
+	(*TakeDomainResponse)(nil),             // 7: coordd.peer.v1.TakeDomainResponse
+	(*Domain)(nil),                         // 8: coordd.peer.v1.Domain
+	(*StreamFrame)(nil),                    // 9: coordd.peer.v1.StreamFrame
+	(*StreamHandshake)(nil),                // 10: coordd.peer.v1.StreamHandshake
+	(*StreamFragment)(nil),                 // 11: coordd.peer.v1.StreamFragment
+	(*PromiseRequest)(nil),                 // 12: coordd.peer.v1.PromiseRequest
+	(*PromiseResponse)(nil),                // 13: coordd.peer.v1.PromiseResponse
+	(*ForwardRenewalsRequest)(nil),         // 14: coordd.peer.v1.ForwardRenewalsRequest
+	(*ForwardRenewalsResponse)(nil),        // 15: coordd.peer.v1.ForwardRenewalsResponse
+	(*AdminRequest)(nil),                   // 16: coordd.peer.v1.AdminRequest
+	(*AdminResponse)(nil),                  // 17: coordd.peer.v1.AdminResponse
+	(*Node)(nil),                           // 18: coordd.peer.v1.Node
+	(*HelloRequest)(nil),                   // 19: coordd.peer.v1.HelloRequest
+	(*HelloResponse)(nil),                  // 20: coordd.peer.v1.HelloResponse
+	(*Security)(nil),                       // 21: coordd.peer.v1.Security
+	(*JoinRequest)(nil),                    // 22: coordd.peer.v1.JoinRequest
+	(*JoinResponse)(nil),                   // 23: coordd.peer.v1.JoinResponse
+	(*ConfirmRequest)(nil),                 // 24: coordd.peer.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),                // 25: coordd.peer.v1.ConfirmResponse
+	(*ForwardRenewalsRequest_Renewal)(nil), // 26: coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	nil,                                    // 27: coordd.peer.v1.HelloResponse.SettingsEntry
+	nil,                                    // 28: coordd.peer.v1.HelloResponse.RuleClientsEntry
+	(*v1.RemoveRequest)(nil),               // 29: coordd.admin.v1.RemoveRequest
+	(*v1.TransferLeadershipRequest)(nil),   // 30: coordd.admin.v1.TransferLeadershipRequest
+	(*v1.BreakRequest)(nil),                // 31: coordd.admin.v1.BreakRequest
+	(*v1.HandoverRequest)(nil),             // 32: coordd.admin.v1.HandoverRequest
+	(*v1.AdoptRequest)(nil),                // 33: coordd.admin.v1.AdoptRequest
+	(*v1.RaiseEpochRequest)(nil),           // 34: coordd.admin.v1.RaiseEpochRequest
+	(*v1.RemoveResponse)(nil),              // 35: coordd.admin.v1.RemoveResponse
+	(*v1.TransferLeadershipResponse)(nil),  // 36: coordd.admin.v1.TransferLeadershipResponse
+	(*v1.BreakResponse)(nil),               // 37: coordd.admin.v1.BreakResponse
+	(*v1.HandoverResponse)(nil),            // 38: coordd.admin.v1.HandoverResponse
+	(*v1.AdoptResponse)(nil),               // 39: coordd.admin.v1.AdoptResponse
+	(*v1.RaiseEpochResponse)(nil),          // 40: coordd.admin.v1.RaiseEpochResponse
+	(*v11.QuotaUse)(nil),                   // 41: coordd.v1.QuotaUse
+}
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
 	10, // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
 	11, // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
