@@ -61,24 +61,36 @@ func (s *Store) attemptsToClear(ctx context.Context, lease, key string, r runs.R
 	if listed := j.get(key); listed.Token > r.Token { // the record has lost a write, or is a copy
 		all = append(all, listed)
 	}
+	var copies []runs.Run
 	for _, own := range all {
 		if err := s.checkEnded(ctx, lease, own); err != nil {
 			return nil, err
 		}
-		for _, other := range j.runs() {
-			if other.Key == key || attemptID(other) != attemptID(own) {
-				continue
-			} else if other.FinishedAt.IsZero() { // its result may have reached only the record
-				if other, err = s.reload(ctx, lease, other); err != nil {
-					return nil, err
-				}
-			}
-			if j.isCopy(own, other) {
-				all = append(all, other)
+		found, err := s.findCopies(ctx, lease, j, own)
+		if err != nil {
+			return nil, err
+		}
+		copies = append(copies, found...)
+	}
+	return append(all, copies...), nil
+}
+
+// findCopies returns the runs in the summary j that are the attempt r under another key.
+func (s *Store) findCopies(ctx context.Context, lease string, j *job, r runs.Run) (copies []runs.Run, err error) {
+	for _, other := range j.runs() {
+		if other.Key == r.Key || attemptID(other) != attemptID(r) {
+			continue
+		}
+		if other.FinishedAt.IsZero() { // its result may have reached only the record
+			if other, err = s.reload(ctx, lease, other); err != nil {
+				return nil, err
 			}
 		}
+		if j.isCopy(r, other) {
+			copies = append(copies, other)
+		}
 	}
-	return all, nil
+	return copies, nil
 }
 
 // isCopy reports whether doneBeforeSchedule may have stored one of two runs with the same attemptID for the other.
@@ -104,10 +116,11 @@ func (s *Store) checkEnded(ctx context.Context, lease string, r runs.Run) error 
 // because the summary may have the only copy of an attempt for a retry to find.
 func (s *Store) forget(ctx context.Context, lease string, attempts []runs.Run) error {
 	err := s.changeMark(ctx, lease, func(m *jobMark) {
+		if !s.rules.On(rules.MarkCleared) {
+			return
+		}
 		for _, r := range attempts {
-			if s.rules.On(rules.MarkCleared) {
-				m.addCleared(r)
-			}
+			m.addCleared(r)
 		}
 	})
 	if err != nil {
