@@ -163,10 +163,14 @@ func (a *authorityDriver) requestPromise(
 	if err != nil {
 		return false, false
 	}
-	resp, err := client.Promise(ctx, &peerv1.PromiseRequest{
+	req := &peerv1.PromiseRequest{
 		Cluster: p.Cluster[:], Group: p.Group[:], ServerId: string(server.ID), Epoch: p.Epoch, Term: p.Term,
 		Sequence: uint64(p.Seq), Nonce: p.Nonce,
-	})
+	}
+	if in := p.Inherit; in != nil {
+		req.Inherit = &peerv1.Inheritance{Sequence: uint64(in.Seq), Nodes: in.Nodes, Voters: in.Voters}
+	}
+	resp, err := client.Promise(ctx, req)
 	return err == nil && resp.GetPromised() && resp.GetNonce() == p.Nonce, resp.GetReachesArbiter()
 }
 

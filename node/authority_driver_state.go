@@ -58,7 +58,7 @@ func (a *authorityDriver) arbiterUsable() (ok bool) {
 	return ok && a.err() == nil
 }
 
-// checkSuccessor returns an error if a new leader might not serve, since it must first write to the arbiter (W1).
+// checkSuccessor returns an error if a new leader might not serve. Without the arbiter it needs every member (W11).
 // Its name is empty if Raft chooses it. a may be nil.
 func (a *authorityDriver) checkSuccessor(successor directory.Peer) error {
 	if root, known := a.root(); !known || root.Mode != authority.Raft {
@@ -80,7 +80,7 @@ func (a *authorityDriver) checkSuccessor(successor directory.Peer) error {
 		}
 	}
 	return errs.Errorf(leases.ErrUnavailable, "cannot transfer leadership: %s cannot write to the arbiter, "+
-		"which a new leader must do before it serves; run coordd arbiter check", name)
+		"so a new leader might not serve; run coordd arbiter check", name)
 }
 
 // adoptionParams returns the parameters for the new root register while an adoption is pending.

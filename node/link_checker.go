@@ -150,7 +150,7 @@ func (lc *linkChecker) seemsOneWay(l *link) bool {
 }
 
 // servesWithout reports whether a member can be replaced. Otherwise it is better left to lead, for any clients that
-// reach it. If there is an arbiter, even a new leader needs it.
+// reach it. If there is an arbiter, a new leader needs it to serve without that member.
 func (lc *linkChecker) servesWithout(id string, servers []raft.Server) bool {
 	if lc.driver.inUse() {
 		return lc.driver.arbiterUsable()

@@ -179,10 +179,16 @@ func (p *peerServer) Promise(_ context.Context, req *peerv1.PromiseRequest) (*pe
 		req.GetServerId() != p.local.identity().ServerID() {
 		return resp, err
 	}
-	resp.Promised, resp.ReachesArbiter = p.driver.promise(authority.Promise{
+	promise := authority.Promise{
 		Cluster: cluster, Group: group, Epoch: req.GetEpoch(), Term: req.GetTerm(),
 		Seq: arbiter.Version(req.GetSequence()), Nonce: req.GetNonce(),
-	})
+	}
+	if in := req.GetInherit(); in != nil {
+		promise.Inherit = &authority.Inheritance{
+			Seq: arbiter.Version(in.GetSequence()), Nodes: in.GetNodes(), Voters: in.GetVoters(),
+		}
+	}
+	resp.Promised, resp.ReachesArbiter = p.driver.promise(promise)
 	return resp, nil
 }
 

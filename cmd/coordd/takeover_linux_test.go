@@ -163,7 +163,7 @@ func testLeasesSurviveLossOfAllNodes(t *testing.T) {
 func testLeaderServesDuringArbiterOutage(t *testing.T) {
 	at := arbiterTable(t)
 	q := newTwoSites(t, at)
-	q.electionTimeout = time.Second // avoid elections: a new leader would need the arbiter
+	q.electionTimeout = time.Second // avoid elections, which interrupt grants
 	q.startAll()
 	b := startFencedWorkload(q)
 	b.waitGrants("the cluster serves")

@@ -180,7 +180,7 @@ func TestArbiterOutageAfterFollowerDeath(t *testing.T) {
 				c.HealArbiter()
 				load.grantUntil("the follower is a candidate", time.Second, listed)
 
-				// A new leader needs the arbiter once (S4).
+				// The stopped leader may have taken over, so a new one needs the arbiter once (S4).
 				time.Sleep(authority.DefaultLease) // a new incarnation must become a voter first
 				c.CutArbiter(0, 1, 2, 3)
 				c.Stop(c.Leader())
@@ -190,6 +190,49 @@ func TestArbiterOutageAfterFollowerDeath(t *testing.T) {
 				}
 				c.HealArbiter()
 				c.t.Logf("a new leader grants %v after the arbiter returns", load.grant(authority.DefaultLease))
+			}})
+		})
+	}
+}
+
+// A short fault causes an election during an arbiter outage. The new leader inherits the window (W11).
+func TestJobsSurviveElectionDuringArbiterOutage(t *testing.T) {
+	race.SkipSlow(t)
+	const fault = 4 * time.Second
+	outages := map[string]func(*Cluster){
+		"down":      func(c *Cluster) { c.CutArbiter(0, 1, 2, 3) },
+		"read-only": func(c *Cluster) { c.failWrites("", faulty.Throttled) },
+		"hanging writes": func(c *Cluster) {
+			c.failWrites("", faulty.Late)
+			time.Sleep(2 * authority.DefaultLease) // until members have noticed, one may send a takeover (V30)
+		},
+		"silent": func(c *Cluster) {
+			for i := range c.Size() {
+				c.ArbiterLink(i).SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Kind: faulty.Late} })
+			}
+		},
+	}
+	for outage, begin := range outages {
+		t.Run(outage, func(t *testing.T) {
+			explore(t, scenario{config: TwoSites(), cost: 10, run: func(c *Cluster) {
+				jobs := slices.Concat(c.startJobs("a", 2), c.startJobs("b", 2))
+				time.Sleep(c.between(5*time.Second, 10*time.Second))
+				begin(c)
+				for _, disturb := range []func(leader int){
+					func(leader int) { c.Pause(leader); time.Sleep(fault); c.Resume(leader) },
+					func(int) { c.PartitionSite("a"); time.Sleep(fault); c.HealAll() },
+				} {
+					time.Sleep(c.between(time.Second, 10*time.Second))
+					leader := c.Leader()
+					term := c.Node(leader).Status().Term
+					disturb(leader)
+					time.Sleep(leases.DefaultTTL)
+					if c.Node(c.Leader()).Status().Term == term {
+						c.Violationf("the fault caused no election")
+					}
+					c.t.Logf("job headroom %v", c.CheckJobs(jobs...))
+				}
+				c.startSiteLoad("b").grant(time.Second)
 			}})
 		})
 	}

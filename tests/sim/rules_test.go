@@ -44,6 +44,18 @@ var ruleCases = []ruleCase{
 	{"PromiseFirstRead", "S3", rules.PromiseFirstRead, "I1", scripted(promiseFirstRead), nil},
 	{"PromiseNonce", "S25", rules.PromiseNonce, "I1", scripted(promiseNonce), nil},
 	{"CandidatesWritten", "S4", rules.CandidatesWritten, "I1", schedule{script: candidatesWritten, spare: true}, nil},
+	{"InheritedNodes", "S94", rules.InheritedNodes, "I1", scripted(inheritedNodes), nil},
+	{
+		"InheritedCandidates", "S95", rules.InheritedCandidates, "I1",
+		schedule{script: inheritedCandidates, spare: true},
+		nil,
+	},
+	// InheritedCeiling would mask this rule, because a's lease would expire before the survey.
+	{
+		"InheritedVoters", "S96", rules.InheritedVoters, "I2", fourVoters(inheritedVoters),
+		[]rules.Rule{rules.InheritedCeiling},
+	},
+	{"InheritedCeiling", "S97", rules.InheritedCeiling, "I2", scripted(inheritedCeiling), nil},
 	{"CandidatesSent", "S5", rules.CandidatesSent, "I1", random("bootstraps", 80), nil},
 	// PromiseMajority would mask this rule, because the isolated leader has no majority.
 	{
@@ -156,6 +168,7 @@ var ruleCases = []ruleCase{
 	// Liveness.
 	{"TransferLeadership", "V2", rules.TransferLeadership, "live", scripted(transferLeadership), nil},
 	{"TransferProbe", "V26", rules.TransferProbe, "live", scripted(transferProbe), nil},
+	{"WindowInherited", "V32", rules.WindowInherited, "live", scripted(windowInherited), nil},
 	{"TransferWritable", "V29", rules.TransferWritable, "live", scripted(writesFail(false)), nil},
 	{"TakeoverWritable", "V30", rules.TakeoverWritable, "live", scripted(writesFail(true)), nil},
 	{"ImportingTakeover", "V3", rules.ImportingTakeover, "live", scripted(importingTakeover), nil},

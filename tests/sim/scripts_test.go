@@ -827,16 +827,12 @@ func transferLeadership(s *Sim) {
 	)...)
 }
 
-// n1 is elected during an arbiter outage, which ends only for n2, too late for a takeover (V26).
+// n1 replaces a dead leader during an arbiter outage, which ends only for n2, too late for a takeover (V26).
 func transferProbe(s *Sim) {
 	s.script(stages(
 		s.settled(0),
-		do("all nodes lose the arbiter, and n1 is elected", func() {
-			for _, n := range s.nodes {
-				n.arbiterCut = forever
-			}
-			s.lead(1)
-		}),
+		s.crashes(0),
+		s.electsInOutage(1, 2),
 		s.wait(3*s.lease),
 		do("n2 reaches the arbiter", func() { s.nodes[2].arbiterCut = 0 }),
 		stage{desc: "n2 serves", when: func() bool { return s.serving(2) }, timeout: 2 * s.lease, invariant: "live"},

@@ -98,6 +98,11 @@ func (m *Machine) ready() bool {
 	return !m.on(rules.WindowBarrier) || l.readyAt != 0
 }
 
+// awaitsFirstWrite reports whether this node leads in Raft mode and has no confirmed write in its term.
+func (m *Machine) awaitsFirstWrite() bool {
+	return m.leader != nil && m.leader.lastWrite == 0 && m.r.root.Mode == Raft
+}
+
 // raise applies an epoch bump that is in the root register but not yet in the table.
 func (m *Machine) raise(now clock.Instant) Action {
 	l, epoch := m.leader, m.r.root.Epoch
@@ -141,11 +146,12 @@ func (m *Machine) ReachedEpoch(epoch uint32) bool {
 	return m.r.root.Epoch >= epoch && m.node.Epoch >= epoch
 }
 
-// transferLeadership gives up leadership after half an authority lease without a window (V2).
+// transferLeadership gives up leadership after half an authority lease without a window (V2). A
+// leader with an inherited window also makes way for a node that can write, which needs no unanimity.
 func (m *Machine) transferLeadership(now clock.Instant) Action {
 	l := m.leader
 	timeout := m.lease() / 2
-	if !m.on(rules.TransferLeadership) || l.closedSince == 0 {
+	if !m.on(rules.TransferLeadership) || l.closedSince == 0 && (l.lastWrite != 0 || m.CanLead(now)) {
 		return nil
 	}
 	if now.Before(max(l.closedSince, l.lastTransfer, l.readyAt).Add(timeout)) {

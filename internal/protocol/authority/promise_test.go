@@ -152,3 +152,32 @@ func TestPromiseDelaysTakeover(t *testing.T) {
 		w.wantMode(Fallback, 4)
 	}
 }
+
+// A former leader remembers every node that its unresolved writes list, not only those of the latest (S95).
+func TestFormerLeaderReportsItsWrites(t *testing.T) {
+	w := newHarness(t)
+	w.raftRoot()
+	a := w.node("a").asLeader(2)
+	a.run()
+	a.swap = func(*Swap, func() error) error { return loseResponse(nil, func() error { return nil }) }
+	for _, names := range [][]string{{"a", "b", "c", "d"}, {"a", "b", "c"}} {
+		a.state.Candidates, a.state.Alive = names, names
+		w.advance(lease / 4)
+		a.run()
+	}
+	promises := func(nodes ...string) bool {
+		in := &Inheritance{Seq: w.reg.Version, Nodes: nodes}
+		return a.Promise(w.now, Promise{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 3, Inherit: in}, true)
+	}
+	if promises("a", "b", "c", "d") {
+		t.Error("promised while it could still write as the leader of term 2")
+	}
+	a.state.Leading, a.state.Term, a.state.HasLeader = false, 3, true
+	a.run()
+	if promises("a", "b", "c") {
+		t.Error("promised although d may become a candidate")
+	}
+	if !promises("a", "b", "c", "d") {
+		t.Error("refused although the leader asks d too")
+	}
+}

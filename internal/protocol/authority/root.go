@@ -180,6 +180,16 @@ func (r *Root) shortWrites() arbiter.Version {
 	return r.ShortWrites
 }
 
+// nodes returns the sorted names of the candidates and members.
+func (r *Root) nodes() []string {
+	names := slices.Clone(r.Candidates)
+	for _, m := range r.Members {
+		names = append(names, m.Name)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
 // followsTakeover reports whether a takeover started the current epoch.
 func (r *Root) followsTakeover() bool {
 	return len(r.History) > 0 && r.History[len(r.History)-1].Reason == Takeover

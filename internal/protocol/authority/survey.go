@@ -43,6 +43,9 @@ func (m *Machine) recordsOnly(ids []string) bool {
 // MayChangeVoters reports whether the voters can change without blocking acknowledgements. Set
 // NodeState.ChangingVoters to make it true (A4).
 func (m *Machine) MayChangeVoters() bool {
+	if m.on(rules.InheritedVoters) && m.awaitsFirstWrite() {
+		return false // an earlier leader's write may still record the current voters (S96)
+	}
 	return !m.on(rules.VotersCleared) || m.recordsOnly(nil)
 }
 

@@ -75,7 +75,8 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 	if m.on(rules.TakeoverPromise) && now.Before(m.promisedUntil) {
 		return nil // this node promised the leader to wait (T1)
 	}
-	if m.on(rules.TakeoverWritable) && m.heartbeat.lost >= 2 && m.leaderStalled(now) && m.force == nil {
+	mayHang := m.heartbeat.lost >= 2 || !m.ArbiterReachable(now)
+	if m.on(rules.TakeoverWritable) && mayHang && m.r.root.Mode == Raft && m.force == nil {
 		return nil // a takeover with an unknown outcome would block this node's promises (V30)
 	}
 	next := m.fallbackRoot(errors.New("the leader stopped during the import"))

@@ -331,3 +331,22 @@ func TestForceEndsAtTheFirstWrite(t *testing.T) {
 	}
 	w.wantMode(Raft, 3)
 }
+
+// T2 still holds after a pause, but the arbiter may have failed since (V30).
+func TestNoTakeoverWhileArbiterIsSilent(t *testing.T) {
+	w := newHarness(t)
+	w.raftRoot()
+	b := w.node("b").asFollower()
+	b.state.HasLeader = true
+	b.run()
+	w.advance(takeoverDelay)
+	b.run()
+	w.advance(lease)
+	b.state.HasLeader, b.disconnected = false, true
+	if b.run(); len(b.swaps) > 0 {
+		t.Error("sent a takeover, which would block its promises")
+	}
+	b.disconnected = false
+	b.poll()
+	w.wantMode(Fallback, 4)
+}

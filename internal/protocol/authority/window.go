@@ -1,6 +1,7 @@
 package authority
 
 import (
+	"maps"
 	"slices"
 	"time"
 
@@ -185,7 +186,7 @@ func (m *Machine) nextShortWrites(now clock.Instant, interrupted bool) arbiter.V
 func (m *Machine) requirePromises(names []string) {
 	l := m.leader
 	if !m.on(rules.CandidatesSent) || l.candidates == nil {
-		return // unanimity does not count before the first successful write
+		return // no poll counts yet
 	}
 	if !m.on(rules.CandidatesConfirmed) {
 		clear(l.candidates)
@@ -202,10 +203,7 @@ func (m *Machine) windowWritten(s *Swap, now clock.Instant) {
 		return
 	}
 	l.lastWrite, l.unconfirmed = s.From+1, false
-	l.candidates = map[string]struct{}{}
-	for _, n := range s.root.Candidates {
-		l.candidates[n] = struct{}{}
-	}
+	l.candidates = setOf(s.root.Candidates)
 	if f := m.inflight; f != nil && f.purpose == forWindow {
 		m.requirePromises(f.root.Candidates)
 	}
@@ -221,41 +219,62 @@ func (m *Machine) IsCandidate(name string) bool {
 
 func (m *Machine) requestPromises(now clock.Instant) Action {
 	l := m.leader
-	// A leader that cannot make its first write, or that is handing over, polls only to learn who can lead (V26).
-	// Its sequence number is 0, for which no node promises (S3, S4).
+	// A leader that cannot make its first write, or that is handing over, also polls to learn who can lead (V26).
+	// Its sequence number is 0, for which no node promises unless it knows how to inherit a window (S3, S4).
 	probe := m.on(rules.CandidatesWritten) && l.lastWrite == 0 || m.HandingOver()
-	probeDue := m.on(rules.TransferProbe) && now.Sub(l.readyAt) >= m.lease()/2
+	outage := m.rejected || !m.ArbiterReachable(now)
+	probeDue := m.on(rules.TransferProbe) && (outage || now.Sub(l.readyAt) >= m.lease()/2)
 	if probe && !probeDue || now.Before(l.nextPoll) {
 		return nil
 	}
-	if now.Before(l.shortUntil) && l.until.Sub(now) > m.lease()/5 {
+	if now.Before(l.shortUntil) && l.until.Sub(now) > m.lease()/5 && !probe {
 		return nil // a promise delays a takeover by a whole authority lease (W10)
 	}
-	if l.candidates == nil && !probe {
-		l.candidates = map[string]struct{}{}
-		for _, n := range m.r.root.Candidates {
-			l.candidates[n] = struct{}{}
-		}
+	p := Promise{Cluster: m.r.root.Cluster, Group: l.group, Epoch: m.r.root.Epoch, Term: l.term, Nonce: l.polls + 1}
+	switch {
+	case probe:
+		p.Inherit = m.inherit(now)
+	case l.lastWrite == 0: // reached only if CandidatesWritten is disabled
+		p.Seq, l.candidates = m.r.version, setOf(m.r.root.Candidates)
+	default:
+		p.Seq = l.lastWrite
 	}
-	l.nextPoll = now.Add(m.lease() / 4)
-	l.polls++
-	l.poll = &promisePoll{nonce: l.polls, sent: now, voters: m.node.VoterNames, promised: map[string]bool{}}
-	seq := l.lastWrite
-	if probe {
-		seq = 0
-	} else if seq == 0 {
-		seq = m.r.version // reached only if CandidatesWritten is disabled
+	l.polls, l.nextPoll = p.Nonce, now.Add(m.lease()/4)
+	l.poll = &promisePoll{nonce: p.Nonce, sent: now, voters: m.node.VoterNames, promised: map[string]bool{}}
+	names := slices.AppendSeq(slices.Clone(l.poll.voters), maps.Keys(l.candidates))
+	slices.Sort(names)
+	return RequestPromises{Names: slices.Compact(names), Promise: p}
+}
+
+// inherit prepares a poll for a window without a write in this term (W11). It returns nil if the leader may not
+// have one.
+func (m *Machine) inherit(now clock.Instant) *Inheritance {
+	l, root := m.leader, &m.r.root
+	if !m.on(rules.WindowInherited) || m.HandingOver() || m.node.Epoch != root.Epoch || root.Owner.Term > l.term {
+		return nil
 	}
-	a := RequestPromises{Promise: Promise{
-		Cluster: m.r.root.Cluster, Group: l.group, Epoch: m.r.root.Epoch, Term: l.term, Seq: seq, Nonce: l.polls,
-	}}
-	for n := range l.candidates {
-		a.Names = append(a.Names, n)
+	names := root.Candidates
+	if m.on(rules.InheritedNodes) { // any member may have led since this version (S94)
+		names = slices.Concat(root.nodes(), m.node.VoterNames, m.node.Candidates)
 	}
-	a.Names = append(a.Names, l.poll.voters...)
-	slices.Sort(a.Names)
-	a.Names = slices.Compact(a.Names)
-	return a
+	// Promises delay a takeover (V25), so they must be both needed and sufficient. A first poll looks for a voter
+	// that can lead instead.
+	isVoter := func(name string) bool { return slices.Contains(m.node.VoterNames, name) }
+	isAbsent := func(name string) bool { return !m.reaches(name) }
+	if l.opened == 0 &&
+		(l.polls == 0 || slices.ContainsFunc(m.Successors(now), isVoter) || slices.ContainsFunc(names, isAbsent)) {
+		return nil
+	}
+	l.candidates = setOf(slices.AppendSeq(slices.Clone(names), maps.Keys(l.candidates)))
+	return &Inheritance{Seq: m.r.version, Nodes: slices.Sorted(maps.Keys(l.candidates)), Voters: m.voterRecord()}
+}
+
+func setOf(names []string) map[string]struct{} {
+	set := map[string]struct{}{}
+	for _, name := range names {
+		set[name] = struct{}{}
+	}
+	return set
 }
 
 // Promised reports one node's response to RequestPromises: whether it made the promise, and whether

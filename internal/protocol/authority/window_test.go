@@ -267,22 +267,44 @@ func TestUnanimousPromisesExtendWindow(t *testing.T) {
 	}
 }
 
-// The leader knows the candidates only after it has written the root register in its term (S4).
-func TestUnanimityNeedsWrite(t *testing.T) {
-	w := newHarness(t)
-	w.raftRoot()
-	a := w.node("a").asLeader(2)
-	a.swap = func(*Swap, func() error) error { return errDisconnected }
-	for range 30 {
-		for _, action := range a.run() {
-			if req, ok := action.(RequestPromises); ok {
-				a.respond(req, req.Names...)
-				if req.Promise.Seq != 0 || a.remaining() != 0 {
-					t.Fatalf("got sequence number %d and a window of %v, want neither", req.Promise.Seq, a.remaining())
+// A leader without a write in its term asks to inherit a window only if nothing else can open one (S4, W11).
+func TestUnanimityWithoutWrite(t *testing.T) {
+	for _, tt := range []struct {
+		name    string
+		setup   func(*node)
+		canLead string
+		want    bool
+	}{
+		{"every member is connected", func(*node) {}, "", true},
+		{"a member is absent", func(n *node) { n.state.Alive = []string{"a", "b"} }, "", false},
+		{"a voter can lead", func(*node) {}, "b", false},
+		{"only a nonvoter can lead", func(n *node) { n.state.VoterNames = []string{"a", "c"} }, "b", true},
+		{"the table has a later epoch", func(n *node) { n.state.Epoch++ }, "", false},
+		{"a later leader has written", func(n *node) { n.put(func(r *Root) { r.Owner.Term = 3 }) }, "", false},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			w := newHarness(t)
+			w.raftRoot()
+			w.put(func(r *Root) { r.Owner.Node = "b" }) // so that a writes no heartbeat
+			a := w.node("a").asLeader(2)
+			a.swap = func(*Swap, func() error) error { return errDisconnected }
+			tt.setup(a)
+			for end := w.now.Add(2 * lease); w.now < end; w.now = a.wake {
+				for _, action := range a.run() {
+					req, _ := action.(RequestPromises)
+					if req.Promise.Seq != 0 {
+						t.Fatalf("got sequence number %d, for which an older release would promise", req.Promise.Seq)
+					}
+					for _, name := range req.Names {
+						a.Promised(w.now, req.Promise, name, req.Promise.Inherit != nil, name == tt.canLead)
+					}
 				}
+				a.disconnected = true // after one read
 			}
-		}
-		w.now = a.wake
+			if got := a.remaining() > 0; got != tt.want {
+				t.Errorf("got an open window = %v, want %v", got, tt.want)
+			}
+		})
 	}
 }
 

@@ -59,8 +59,18 @@ const (
 	PromiseFirstRead
 	// PromiseNonce: a promise counts only for the request that it responds to (W1, S25).
 	PromiseNonce
-	// CandidatesWritten: unanimity counts only after the leader wrote R in its term (W1, S4).
+	// CandidatesWritten: a read of R is not enough for unanimity (W1, S4).
 	CandidatesWritten
+	// WindowInherited: a leader that cannot write R opens a window with promises from all members (W11, V32).
+	WindowInherited
+	// InheritedNodes: an inherited window needs every node that may have written R (W11, S94).
+	InheritedNodes
+	// InheritedCandidates: no promise for such a window if R may list a node that was not asked (W11, S95).
+	InheritedCandidates
+	// InheritedVoters: no promise for such a window if R may record other voters (W11, S96).
+	InheritedVoters
+	// InheritedCeiling: such a window grants no TTL above the lowest TTL ceiling (W11, S97).
+	InheritedCeiling
 	// CandidatesSent: a candidate counts as soon as the write that adds it is sent (W1, S5).
 	CandidatesSent
 	// CandidatesVoters: a node becomes a takeover candidate before it becomes a voter (W6).

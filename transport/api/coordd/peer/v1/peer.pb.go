@@ -877,14 +877,17 @@ func (x *StreamFragment) GetMore() bool {
 }
 
 type PromiseRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Cluster       []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	Group         []byte                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	ServerId      string                 `protobuf:"bytes,3,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"` // the recipient
-	Epoch         uint32                 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	Term          uint64                 `protobuf:"varint,5,opt,name=term,proto3" json:"term,omitempty"`
-	Sequence      uint64                 `protobuf:"varint,6,opt,name=sequence,proto3" json:"sequence,omitempty"` // the root register's sequence number after the leader's last write
-	Nonce         uint64                 `protobuf:"varint,7,opt,name=nonce,proto3" json:"nonce,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Cluster  []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	Group    []byte                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	ServerId string                 `protobuf:"bytes,3,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"` // the recipient
+	Epoch    uint32                 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Term     uint64                 `protobuf:"varint,5,opt,name=term,proto3" json:"term,omitempty"`
+	Sequence uint64                 `protobuf:"varint,6,opt,name=sequence,proto3" json:"sequence,omitempty"` // the root register's sequence number after the leader's last write
+	Nonce    uint64                 `protobuf:"varint,7,opt,name=nonce,proto3" json:"nonce,omitempty"`
+	// Set by a leader that has not written the root register (W11). Its sequence is then 0, so a release without
+	// this field makes no promise.
+	Inherit       *Inheritance `protobuf:"bytes,8,opt,name=inherit,proto3" json:"inherit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -968,6 +971,73 @@ func (x *PromiseRequest) GetNonce() uint64 {
 	return 0
 }
 
+func (x *PromiseRequest) GetInherit() *Inheritance {
+	if x != nil {
+		return x.Inherit
+	}
+	return nil
+}
+
+type Inheritance struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Sequence      uint64                 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"` // the latest that the leader knows
+	Nodes         []string               `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`        // names of the nodes whose promises it needs
+	Voters        []string               `protobuf:"bytes,3,rep,name=voters,proto3" json:"voters,omitempty"`      // server IDs in its voter record
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Inheritance) Reset() {
+	*x = Inheritance{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Inheritance) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Inheritance) ProtoMessage() {}
+
+func (x *Inheritance) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Inheritance.ProtoReflect.Descriptor instead.
+func (*Inheritance) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *Inheritance) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *Inheritance) GetNodes() []string {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+func (x *Inheritance) GetVoters() []string {
+	if x != nil {
+		return x.Voters
+	}
+	return nil
+}
+
 type PromiseResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Promised       bool                   `protobuf:"varint,1,opt,name=promised,proto3" json:"promised,omitempty"` // the node starts no takeover for one authority lease plus clock drift
@@ -979,7 +1049,7 @@ type PromiseResponse struct {
 
 func (x *PromiseResponse) Reset() {
 	*x = PromiseResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -991,7 +1061,7 @@ func (x *PromiseResponse) String() string {
 func (*PromiseResponse) ProtoMessage() {}
 
 func (x *PromiseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[13]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1004,7 +1074,7 @@ func (x *PromiseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromiseResponse.ProtoReflect.Descriptor instead.
 func (*PromiseResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PromiseResponse) GetPromised() bool {
@@ -1039,7 +1109,7 @@ type ForwardRenewalsRequest struct {
 
 func (x *ForwardRenewalsRequest) Reset() {
 	*x = ForwardRenewalsRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1051,7 +1121,7 @@ func (x *ForwardRenewalsRequest) String() string {
 func (*ForwardRenewalsRequest) ProtoMessage() {}
 
 func (x *ForwardRenewalsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[14]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1064,7 +1134,7 @@ func (x *ForwardRenewalsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardRenewalsRequest.ProtoReflect.Descriptor instead.
 func (*ForwardRenewalsRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ForwardRenewalsRequest) GetSession() []byte {
@@ -1098,7 +1168,7 @@ type ForwardRenewalsResponse struct {
 
 func (x *ForwardRenewalsResponse) Reset() {
 	*x = ForwardRenewalsResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1110,7 +1180,7 @@ func (x *ForwardRenewalsResponse) String() string {
 func (*ForwardRenewalsResponse) ProtoMessage() {}
 
 func (x *ForwardRenewalsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[15]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1123,7 +1193,7 @@ func (x *ForwardRenewalsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardRenewalsResponse.ProtoReflect.Descriptor instead.
 func (*ForwardRenewalsResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ForwardRenewalsResponse) GetRenewed() []bool {
@@ -1156,7 +1226,7 @@ type AdminRequest struct {
 
 func (x *AdminRequest) Reset() {
 	*x = AdminRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1168,7 +1238,7 @@ func (x *AdminRequest) String() string {
 func (*AdminRequest) ProtoMessage() {}
 
 func (x *AdminRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[16]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1181,7 +1251,7 @@ func (x *AdminRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdminRequest.ProtoReflect.Descriptor instead.
 func (*AdminRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *AdminRequest) GetRemove() *v1.RemoveRequest {
@@ -1248,7 +1318,7 @@ type AdminResponse struct {
 
 func (x *AdminResponse) Reset() {
 	*x = AdminResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1260,7 +1330,7 @@ func (x *AdminResponse) String() string {
 func (*AdminResponse) ProtoMessage() {}
 
 func (x *AdminResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[17]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1273,7 +1343,7 @@ func (x *AdminResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdminResponse.ProtoReflect.Descriptor instead.
 func (*AdminResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *AdminResponse) GetRemove() *v1.RemoveResponse {
@@ -1339,7 +1409,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1351,7 +1421,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[18]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1364,7 +1434,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Node) GetName() string {
@@ -1462,7 +1532,7 @@ type HelloRequest struct {
 
 func (x *HelloRequest) Reset() {
 	*x = HelloRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1474,7 +1544,7 @@ func (x *HelloRequest) String() string {
 func (*HelloRequest) ProtoMessage() {}
 
 func (x *HelloRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[19]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1487,7 +1557,7 @@ func (x *HelloRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloRequest.ProtoReflect.Descriptor instead.
 func (*HelloRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *HelloRequest) GetSelf() *Node {
@@ -1549,7 +1619,7 @@ type HelloResponse struct {
 
 func (x *HelloResponse) Reset() {
 	*x = HelloResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1561,7 +1631,7 @@ func (x *HelloResponse) String() string {
 func (*HelloResponse) ProtoMessage() {}
 
 func (x *HelloResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[20]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1574,7 +1644,7 @@ func (x *HelloResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HelloResponse.ProtoReflect.Descriptor instead.
 func (*HelloResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *HelloResponse) GetSelf() *Node {
@@ -1801,7 +1871,7 @@ type Security struct {
 
 func (x *Security) Reset() {
 	*x = Security{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1813,7 +1883,7 @@ func (x *Security) String() string {
 func (*Security) ProtoMessage() {}
 
 func (x *Security) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[21]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1826,7 +1896,7 @@ func (x *Security) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Security.ProtoReflect.Descriptor instead.
 func (*Security) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Security) GetCertificateExpiresUnixMs() int64 {
@@ -1875,7 +1945,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1887,7 +1957,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1900,7 +1970,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *JoinRequest) GetSelf() *Node {
@@ -1934,7 +2004,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1946,7 +2016,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1959,7 +2029,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *JoinResponse) GetCluster() []byte {
@@ -1988,7 +2058,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2000,7 +2070,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2013,7 +2083,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ConfirmRequest) GetCluster() []byte {
@@ -2055,7 +2125,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2067,7 +2137,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2080,7 +2150,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ConfirmResponse) GetConfirmed() bool {
@@ -2114,7 +2184,7 @@ type ForwardRenewalsRequest_Renewal struct {
 
 func (x *ForwardRenewalsRequest_Renewal) Reset() {
 	*x = ForwardRenewalsRequest_Renewal{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2126,7 +2196,7 @@ func (x *ForwardRenewalsRequest_Renewal) String() string {
 func (*ForwardRenewalsRequest_Renewal) ProtoMessage() {}
 
 func (x *ForwardRenewalsRequest_Renewal) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2139,7 +2209,7 @@ func (x *ForwardRenewalsRequest_Renewal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardRenewalsRequest_Renewal.ProtoReflect.Descriptor instead.
 func (*ForwardRenewalsRequest_Renewal) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{14, 0}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{15, 0}
 }
 
 func (x *ForwardRenewalsRequest_Renewal) GetName() string {
@@ -2226,7 +2296,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0eStreamFragment\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\rR\achannel\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12\x12\n" +
-	"\x04more\x18\x03 \x01(\bR\x04more\"\xb9\x01\n" +
+	"\x04more\x18\x03 \x01(\bR\x04more\"\xf0\x01\n" +
 	"\x0ePromiseRequest\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\fR\x05group\x12\x1b\n" +
@@ -2234,7 +2304,12 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x05epoch\x18\x04 \x01(\rR\x05epoch\x12\x12\n" +
 	"\x04term\x18\x05 \x01(\x04R\x04term\x12\x1a\n" +
 	"\bsequence\x18\x06 \x01(\x04R\bsequence\x12\x14\n" +
-	"\x05nonce\x18\a \x01(\x04R\x05nonce\"l\n" +
+	"\x05nonce\x18\a \x01(\x04R\x05nonce\x125\n" +
+	"\ainherit\x18\b \x01(\v2\x1b.coordd.peer.v1.InheritanceR\ainherit\"W\n" +
+	"\vInheritance\x12\x1a\n" +
+	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x14\n" +
+	"\x05nodes\x18\x02 \x03(\tR\x05nodes\x12\x16\n" +
+	"\x06voters\x18\x03 \x03(\tR\x06voters\"l\n" +
 	"\x0fPromiseResponse\x12\x1a\n" +
 	"\bpromised\x18\x01 \x01(\bR\bpromised\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\x12'\n" +
@@ -2379,7 +2454,7 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
 	(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
@@ -2394,89 +2469,91 @@ var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*StreamHandshake)(nil),                // 10: coordd.peer.v1.StreamHandshake
 	(*StreamFragment)(nil),                 // 11: coordd.peer.v1.StreamFragment
 	(*PromiseRequest)(nil),                 // 12: coordd.peer.v1.PromiseRequest
-	(*PromiseResponse)(nil),                // 13: coordd.peer.v1.PromiseResponse
-	(*ForwardRenewalsRequest)(nil),         // 14: coordd.peer.v1.ForwardRenewalsRequest
-	(*ForwardRenewalsResponse)(nil),        // 15: coordd.peer.v1.ForwardRenewalsResponse
-	(*AdminRequest)(nil),                   // 16: coordd.peer.v1.AdminRequest
-	(*AdminResponse)(nil),                  // 17: coordd.peer.v1.AdminResponse
-	(*Node)(nil),                           // 18: coordd.peer.v1.Node
-	(*HelloRequest)(nil),                   // 19: coordd.peer.v1.HelloRequest
-	(*HelloResponse)(nil),                  // 20: coordd.peer.v1.HelloResponse
-	(*Security)(nil),                       // 21: coordd.peer.v1.Security
-	(*JoinRequest)(nil),                    // 22: coordd.peer.v1.JoinRequest
-	(*JoinResponse)(nil),                   // 23: coordd.peer.v1.JoinResponse
-	(*ConfirmRequest)(nil),                 // 24: coordd.peer.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),                // 25: coordd.peer.v1.ConfirmResponse
-	(*ForwardRenewalsRequest_Renewal)(nil), // 26: coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	nil,                                    // 27: coordd.peer.v1.HelloResponse.SettingsEntry
-	nil,                                    // 28: coordd.peer.v1.HelloResponse.RuleClientsEntry
-	(*v1.RemoveRequest)(nil),               // 29: coordd.admin.v1.RemoveRequest
-	(*v1.TransferLeadershipRequest)(nil),   // 30: coordd.admin.v1.TransferLeadershipRequest
-	(*v1.BreakRequest)(nil),                // 31: coordd.admin.v1.BreakRequest
-	(*v1.HandoverRequest)(nil),             // 32: coordd.admin.v1.HandoverRequest
-	(*v1.AdoptRequest)(nil),                // 33: coordd.admin.v1.AdoptRequest
-	(*v1.RaiseEpochRequest)(nil),           // 34: coordd.admin.v1.RaiseEpochRequest
-	(*v1.RemoveResponse)(nil),              // 35: coordd.admin.v1.RemoveResponse
-	(*v1.TransferLeadershipResponse)(nil),  // 36: coordd.admin.v1.TransferLeadershipResponse
-	(*v1.BreakResponse)(nil),               // 37: coordd.admin.v1.BreakResponse
-	(*v1.HandoverResponse)(nil),            // 38: coordd.admin.v1.HandoverResponse
-	(*v1.AdoptResponse)(nil),               // 39: coordd.admin.v1.AdoptResponse
-	(*v1.RaiseEpochResponse)(nil),          // 40: coordd.admin.v1.RaiseEpochResponse
-	(*v11.QuotaUse)(nil),                   // 41: coordd.v1.QuotaUse
+	(*Inheritance)(nil),                    // 13: coordd.peer.v1.Inheritance
+	(*PromiseResponse)(nil),                // 14: coordd.peer.v1.PromiseResponse
+	(*ForwardRenewalsRequest)(nil),         // 15: coordd.peer.v1.ForwardRenewalsRequest
+	(*ForwardRenewalsResponse)(nil),        // 16: coordd.peer.v1.ForwardRenewalsResponse
+	(*AdminRequest)(nil),                   // 17: coordd.peer.v1.AdminRequest
+	(*AdminResponse)(nil),                  // 18: coordd.peer.v1.AdminResponse
+	(*Node)(nil),                           // 19: coordd.peer.v1.Node
+	(*HelloRequest)(nil),                   // 20: coordd.peer.v1.HelloRequest
+	(*HelloResponse)(nil),                  // 21: coordd.peer.v1.HelloResponse
+	(*Security)(nil),                       // 22: coordd.peer.v1.Security
+	(*JoinRequest)(nil),                    // 23: coordd.peer.v1.JoinRequest
+	(*JoinResponse)(nil),                   // 24: coordd.peer.v1.JoinResponse
+	(*ConfirmRequest)(nil),                 // 25: coordd.peer.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),                // 26: coordd.peer.v1.ConfirmResponse
+	(*ForwardRenewalsRequest_Renewal)(nil), // 27: coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	nil,                                    // 28: coordd.peer.v1.HelloResponse.SettingsEntry
+	nil,                                    // 29: coordd.peer.v1.HelloResponse.RuleClientsEntry
+	(*v1.RemoveRequest)(nil),               // 30: coordd.admin.v1.RemoveRequest
+	(*v1.TransferLeadershipRequest)(nil),   // 31: coordd.admin.v1.TransferLeadershipRequest
+	(*v1.BreakRequest)(nil),                // 32: coordd.admin.v1.BreakRequest
+	(*v1.HandoverRequest)(nil),             // 33: coordd.admin.v1.HandoverRequest
+	(*v1.AdoptRequest)(nil),                // 34: coordd.admin.v1.AdoptRequest
+	(*v1.RaiseEpochRequest)(nil),           // 35: coordd.admin.v1.RaiseEpochRequest
+	(*v1.RemoveResponse)(nil),              // 36: coordd.admin.v1.RemoveResponse
+	(*v1.TransferLeadershipResponse)(nil),  // 37: coordd.admin.v1.TransferLeadershipResponse
+	(*v1.BreakResponse)(nil),               // 38: coordd.admin.v1.BreakResponse
+	(*v1.HandoverResponse)(nil),            // 39: coordd.admin.v1.HandoverResponse
+	(*v1.AdoptResponse)(nil),               // 40: coordd.admin.v1.AdoptResponse
+	(*v1.RaiseEpochResponse)(nil),          // 41: coordd.admin.v1.RaiseEpochResponse
+	(*v11.QuotaUse)(nil),                   // 42: coordd.v1.QuotaUse
 }
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
 	10, // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
 	11, // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
-	26, // 2: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	29, // 3: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
-	30, // 4: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
-	31, // 5: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
-	32, // 6: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
-	33, // 7: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
-	34, // 8: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
-	35, // 9: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
-	36, // 10: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
-	37, // 11: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
-	38, // 12: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
-	39, // 13: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
-	40, // 14: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
-	18, // 15: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
-	18, // 16: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
-	18, // 17: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
-	18, // 18: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
-	8,  // 19: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
-	21, // 20: coordd.peer.v1.HelloResponse.security:type_name -> coordd.peer.v1.Security
-	41, // 21: coordd.peer.v1.HelloResponse.domain_quotas:type_name -> coordd.v1.QuotaUse
-	27, // 22: coordd.peer.v1.HelloResponse.settings:type_name -> coordd.peer.v1.HelloResponse.SettingsEntry
-	28, // 23: coordd.peer.v1.HelloResponse.rule_clients:type_name -> coordd.peer.v1.HelloResponse.RuleClientsEntry
-	18, // 24: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
-	19, // 25: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
-	22, // 26: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
-	24, // 27: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	12, // 28: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
-	2,  // 29: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
-	14, // 30: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
-	4,  // 31: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
-	6,  // 32: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
-	16, // 33: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
-	0,  // 34: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
-	9,  // 35: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
-	20, // 36: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
-	23, // 37: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
-	25, // 38: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	13, // 39: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
-	3,  // 40: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
-	15, // 41: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
-	5,  // 42: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
-	7,  // 43: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
-	17, // 44: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
-	1,  // 45: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
-	9,  // 46: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
-	36, // [36:47] is the sub-list for method output_type
-	25, // [25:36] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	13, // 2: coordd.peer.v1.PromiseRequest.inherit:type_name -> coordd.peer.v1.Inheritance
+	27, // 3: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	30, // 4: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
+	31, // 5: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
+	32, // 6: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
+	33, // 7: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
+	34, // 8: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
+	35, // 9: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
+	36, // 10: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
+	37, // 11: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
+	38, // 12: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
+	39, // 13: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
+	40, // 14: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
+	41, // 15: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
+	19, // 16: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
+	19, // 17: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
+	19, // 18: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
+	19, // 19: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
+	8,  // 20: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
+	22, // 21: coordd.peer.v1.HelloResponse.security:type_name -> coordd.peer.v1.Security
+	42, // 22: coordd.peer.v1.HelloResponse.domain_quotas:type_name -> coordd.v1.QuotaUse
+	28, // 23: coordd.peer.v1.HelloResponse.settings:type_name -> coordd.peer.v1.HelloResponse.SettingsEntry
+	29, // 24: coordd.peer.v1.HelloResponse.rule_clients:type_name -> coordd.peer.v1.HelloResponse.RuleClientsEntry
+	19, // 25: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
+	20, // 26: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
+	23, // 27: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
+	25, // 28: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
+	12, // 29: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
+	2,  // 30: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
+	15, // 31: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
+	4,  // 32: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
+	6,  // 33: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
+	17, // 34: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
+	0,  // 35: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
+	9,  // 36: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
+	21, // 37: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
+	24, // 38: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
+	26, // 39: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
+	14, // 40: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
+	3,  // 41: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
+	16, // 42: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
+	5,  // 43: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
+	7,  // 44: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
+	18, // 45: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
+	1,  // 46: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
+	9,  // 47: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
+	37, // [37:48] is the sub-list for method output_type
+	26, // [26:37] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_coordd_peer_v1_peer_proto_init() }
@@ -2495,7 +2572,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_peer_v1_peer_proto_rawDesc), len(file_coordd_peer_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   29,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
