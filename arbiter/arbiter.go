@@ -151,6 +151,7 @@ type DamagedError struct {
 	Key     string
 	Version Version // as stored; a write from this version replaces the register
 	Problem string
+	Deleted bool // the register is missing, and nothing is known to have replaced it
 }
 
 func (e *DamagedError) Error() string {

@@ -241,6 +241,12 @@ func (a *authorityDriver) err() (err error) {
 	return err
 }
 
+// rootGone reports whether the leader may serve on promises despite err.
+func (a *authorityDriver) rootGone() (gone bool) {
+	a.view(func(m *authority.Machine, _ clock.Instant) { gone = m.RootGone() })
+	return gone
+}
+
 // report logs and counts changes of the root register, and records the arbiter in the identity.
 func (a *authorityDriver) report() {
 	var line string

@@ -73,7 +73,8 @@ func (a *authorityDriver) waitForTTL(ctx context.Context, r *leaderTerm, ttl tim
 	var outage bool
 	err := a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
 		current = m.Ceiling()
-		outage = ttl > current && (a.unreachable.Load() && !m.ArbiterReachable(now) || a.writes.Err() != nil)
+		outage = ttl > current &&
+			(a.unreachable.Load() && !m.ArbiterReachable(now) || a.writes.Err() != nil || m.RootGone())
 		return outage || r.ctx.Err() != nil || a.ceiling.allows(m, ttl)
 	})
 	switch {

@@ -219,6 +219,9 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 	if len(s.Arbiter.Stores) == 0 {
 		s.Arbiter.Stores = []arbiter.Health{s.Arbiter}
 	}
+	if s.WindowRemaining > 0 && a.rootGone() { // leases continue, so only the alert for an outage reports this
+		s.Arbiter.Reachable = false
+	}
 	s.Arbiter.RoundTrip = a.clientCalls.RoundTrip() // one slow call must not cause a warning
 	return s
 }

@@ -103,16 +103,17 @@ func (mgr *lessorManager) notServing() error {
 	case g == nil:
 		return &leases.UnavailableError{Reason: mgr.cfg.Name + " is " + state}
 	}
+	_, id := g.Raft.LeaderWithID()
+	leading := string(id) == mgr.local.identity().ServerID() || g.Raft.State() == raft.Leader
 	if mgr.driver.inUse() {
-		if err := mgr.driver.notRaftError(); err != nil {
+		if err := mgr.driver.notRaftError(); err != nil && (id == "" || leading || !mgr.driver.rootGone()) {
 			return err
 		}
 	}
-	_, id := g.Raft.LeaderWithID()
 	switch {
 	case id == "":
 		return fmt.Errorf("%w: %s has no leader", leases.ErrNoQuorum, mgr.cfg.Name)
-	case string(id) == mgr.local.identity().ServerID() || g.Raft.State() == raft.Leader:
+	case leading:
 		return &leases.UnavailableError{Reason: mgr.cfg.Name + " is " + state}
 	default:
 		return &leases.NotLeaderError{Node: mgr.cfg.Name, Leader: mgr.local.addressOf(string(id))}

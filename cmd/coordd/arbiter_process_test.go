@@ -138,7 +138,7 @@ func TestJobSurvivesRecoveryOfDeletedTable(t *testing.T) {
 		{"--yes=false", "canceled", cli.ExitUsage},
 		{"--yes=false", "creates two clusters", cli.ExitUsage},
 		{"--check", "does not exist", cli.ExitUnavailable},
-		{"--yes", "--name neighbour at once", 0},
+		{"--yes", "--name neighbour before", 0},
 		{"--yes --name neighbour", "Done.", 0},
 	} {
 		if got := command(t, append(args, strings.Fields(step.flag)...)...); got.code != step.code ||

@@ -2,14 +2,18 @@ package nodetest
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
+	"github.com/coordd/coordd/internal/testing/backuptest"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/race"
+	"github.com/coordd/coordd/leases"
 )
 
 func TestRecoveryAfterRootIsDeleted(t *testing.T) {
@@ -47,14 +51,7 @@ func TestRecoveryAfterRootIsDeleted(t *testing.T) {
 							s.Node, s.Serving, s.Authority.Err)
 					}
 				}
-				r := registers.Recovery{Store: c.arbiter, Name: "coordd", Known: authority.Root{CeilingMs: 15_000}}
-				if _, err := r.Plan(t.Context(), time.Now()); err != nil {
-					t.Fatal(err)
-				}
-				if err := r.Apply(t.Context()); err != nil {
-					t.Fatal(err)
-				}
-				c.WaitMode(authority.Fallback)
+				c.recoverRegisters(15 * time.Second)
 				if next := c.mustAcquire("next", "lost", 3*time.Second); next.Token() <= lost.Token() {
 					t.Errorf("got token %v after %v", next.Token(), lost.Token())
 				}
@@ -66,6 +63,43 @@ func TestRecoveryAfterRootIsDeleted(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A cluster that shares a deleted table finds it empty once another cluster's operator has recreated it (V33).
+func TestJobsOutlastAnEmptyTable(t *testing.T) {
+	race.SkipSlow(t)
+	explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {
+		jobs := slices.Concat(c.startJobs("a", 2), c.startJobs("b", 2))
+		time.Sleep(c.between(5*time.Second, 10*time.Second))
+		backuptest.Backup{}.Restore(c.arbiter, "")
+		time.Sleep(2 * leases.DefaultTTL)
+		_, other := c.LeaderSite()
+		c.startSiteLoad(other).grant(time.Second)
+		if v := c.verdict(); v.Health != health.Degraded ||
+			!strings.Contains(v.Problems[0].NextStep, "recover, and restart no member") {
+			c.Violationf("got %v, want a degraded cluster that needs a recovery", v)
+		}
+		leader := c.Leader()
+		c.Pause(leader)
+		time.Sleep(3 * time.Second)
+		c.Resume(leader)
+		time.Sleep(leases.DefaultTTL)
+		c.recoverRegisters(authority.DefaultCeiling)
+		c.WaitMode(authority.Raft)
+		c.t.Logf("job headroom %v", c.CheckJobs(jobs...))
+	}})
+}
+
+// recoverRegisters runs a recovery, and waits for the takeover that follows.
+func (c *Cluster) recoverRegisters(maxTTL time.Duration) {
+	r := registers.Recovery{Store: c.arbiter, Name: "coordd", Known: authority.Root{CeilingMs: maxTTL.Milliseconds()}}
+	if _, err := r.Plan(c.t.Context(), time.Now()); err != nil {
+		c.t.Fatal(err)
+	}
+	if err := r.Apply(c.t.Context()); err != nil {
+		c.t.Fatal(err)
+	}
+	c.WaitMode(authority.Fallback)
 }
 
 func TestLostShardDoesNotEndLeasesInOtherShards(t *testing.T) {

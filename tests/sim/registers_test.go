@@ -162,3 +162,15 @@ func recoveryTakeover(s *Sim) {
 		s.wait(s.lease), l.lose(rootKey), l.recover(), s.tries(b, x, s.lease, 5*s.lease),
 	)...)
 }
+
+// The root register is deleted, and the operator takes a while to recover it (V33).
+func lostRootPromises(s *Sim) {
+	l := newLossyArbiter(s)
+	holds := func() bool { return s.holds(a, x) }
+	s.script(stages(
+		s.settled(0), s.wait(s.lease), s.gets(a, x, 0, 3*s.lease),
+		do("a may use any node", func() { s.connectOnly(a, 0, 1, 2) }),
+		l.lose(rootKey), s.lasts(6*s.lease, "a holds x", holds),
+		l.recover(), s.lasts(6*s.lease, "a still holds x", holds),
+	)...)
+}

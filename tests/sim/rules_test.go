@@ -169,6 +169,7 @@ var ruleCases = []ruleCase{
 	{"TransferLeadership", "V2", rules.TransferLeadership, "live", scripted(transferLeadership), nil},
 	{"TransferProbe", "V26", rules.TransferProbe, "live", scripted(transferProbe), nil},
 	{"WindowInherited", "V32", rules.WindowInherited, "live", scripted(windowInherited), nil},
+	{"LostRootPromises", "V33", rules.LostRootPromises, "live", scripted(lostRootPromises), nil},
 	{"TransferWritable", "V29", rules.TransferWritable, "live", scripted(writesFail(false)), nil},
 	{"TakeoverWritable", "V30", rules.TakeoverWritable, "live", scripted(writesFail(true)), nil},
 	{"ImportingTakeover", "V3", rules.ImportingTakeover, "live", scripted(importingTakeover), nil},

@@ -40,6 +40,7 @@ type Machine struct {
 	r            register
 	known        bool // the root register has been read
 	rootErr      error
+	rootGone     bool            // the register was deleted, and not replaced before that (V33)
 	firstVersion arbiter.Version // first version read since startup (S3)
 	// The interval in which the root register is known to be unchanged: from the end of the first
 	// read of this version to the start of the latest (T2).
@@ -128,6 +129,9 @@ func (m *Machine) step(now clock.Instant) Action {
 	if a := m.read(now); a != nil {
 		return a
 	}
+	if m.RootGone() && m.ready() {
+		return m.requestPromises(now)
+	}
 	if !m.known || m.rootErr != nil {
 		return nil
 	}
@@ -191,9 +195,22 @@ func (m *Machine) Loaded(sent, now clock.Instant, reg arbiter.Register, err erro
 		m.observe(sent, now, reg)
 		m.readTime = min(now.Sub(sent), m.lease()/5)
 	} else if errors.Is(err, arbiter.ErrDamaged) {
-		m.rootErr = err
+		m.setErr(err)
 	}
 	m.nextRead = now.Add(m.readInterval(now))
+}
+
+// setErr records why the root register is unusable, or that it is usable again.
+func (m *Machine) setErr(err error) {
+	damage, ok := errors.AsType[*arbiter.DamagedError](err)
+	// Another node may have acted on a replaced register, even if that has since been deleted too.
+	m.rootErr, m.rootGone = err, ok && damage.Deleted && (m.rootErr == nil || m.rootGone)
+}
+
+// RootGone reports whether the root register was deleted in Raft mode. No node can take over before
+// a recovery, so promises keep the window open as they do while the arbiter is down (V33).
+func (m *Machine) RootGone() bool {
+	return m.on(rules.LostRootPromises) && m.rootGone && m.r.root.Mode == Raft
 }
 
 // observe processes the register returned by a read or failed CAS that started at sent.
@@ -202,13 +219,13 @@ func (m *Machine) observe(sent, now clock.Instant, reg arbiter.Register) {
 	m.force = m.force.unlessWritten(sent, reg.Version)
 	if m.known && reg.Version < m.r.version {
 		if sent >= m.unchangedFrom { // sent after a later version was seen
-			m.rootErr = fmt.Errorf("%w: it was rolled back to version %d from version %d",
-				ErrForeign, reg.Version, m.r.version)
+			m.setErr(fmt.Errorf("%w: it was rolled back to version %d from version %d",
+				ErrForeign, reg.Version, m.r.version))
 		}
 		return // an older request's response is merely stale
 	}
 	if reg.Version == m.r.version && m.known {
-		m.rootErr = nil // the rejected version no longer exists
+		m.setErr(nil) // the rejected version no longer exists
 		if m.unchangedTo < sent {
 			m.unchangedTo = sent
 		}
@@ -219,14 +236,14 @@ func (m *Machine) observe(sent, now clock.Instant, reg arbiter.Register) {
 		m.known, m.firstVersion = true, reg.Version
 	}
 	root := m.r.root
-	m.rootErr = nil
+	m.setErr(nil)
 	if reg.Version > 0 && (m.r.data == nil || !bytes.Equal(reg.Data, m.r.data)) { // often unchanged
 		var err error
 		if root, err = DecodeRoot(reg.Data); err == nil {
 			err = m.checkCluster(root)
 		}
 		if err != nil {
-			m.rootErr = err
+			m.setErr(err)
 			return
 		}
 	}
@@ -428,7 +445,7 @@ func (m *Machine) Root() (root Root, version arbiter.Version, known bool) {
 func (m *Machine) Version() arbiter.Version { return m.r.version }
 
 // Err returns an error matching ErrForeign, ErrRemoved, arbiter.ErrDamaged, leases.ErrUnreadable or
-// version.ErrLevel while this node cannot use the root register. It then only reads.
+// version.ErrLevel while this node cannot use the root register. It then writes nothing.
 func (m *Machine) Err() error { return m.rootErr }
 
 // ArbiterReachable reports whether the arbiter responded within half an authority lease.

@@ -3,6 +3,7 @@ package authority
 import (
 	"testing"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 )
@@ -179,5 +180,30 @@ func TestFormerLeaderReportsItsWrites(t *testing.T) {
 	}
 	if !promises("a", "b", "c", "d") {
 		t.Error("refused although the leader asks d too")
+	}
+}
+
+func TestPromiseAfterRootIsLost(t *testing.T) {
+	deleted, replaced := &arbiter.DamagedError{Deleted: true}, &arbiter.DamagedError{}
+	for name, tt := range map[string]struct {
+		reads []error
+		want  bool
+	}{
+		"deleted":                {[]error{deleted, errDisconnected, deleted}, true},
+		"replaced":               {[]error{replaced}, false},
+		"deleted, then replaced": {[]error{deleted, replaced}, false},
+		"replaced, then deleted": {[]error{replaced, deleted}, false},
+	} {
+		w := newHarness(t)
+		w.raftRoot()
+		b := w.node("b").asFollower()
+		b.run()
+		for _, err := range tt.reads {
+			b.Loaded(w.now, w.now, arbiter.Register{}, err)
+		}
+		p := Promise{Cluster: someCluster, Group: someGroup, Epoch: 3, Term: 2, Seq: 8}
+		if got := b.Promise(w.now, p, true); got != tt.want {
+			t.Errorf("%s: got %v, want %v", name, got, tt.want)
+		}
 	}
 }

@@ -183,16 +183,19 @@ func (s *Store) isOnlyForeign(reg arbiter.Register) bool {
 func (s *Store) lost(key string, found arbiter.Register) error {
 	s.requireRecovery(key, found.Version)
 	floor := s.floor(key) // a recovered root may have overtaken this response
-	if root, at := s.lastRoot(); key == s.rootKey && 0 < at.version && at.version < floor.version {
+	root, at := s.lastRoot()
+	if key == s.rootKey && 0 < at.version && at.version < floor.version {
 		// Leave evidence for nodes that restart, even if the whole table was lost or restored.
 		root.Revision = at.version
 		_, _ = s.backUp(root) // the next poll retries
 	}
-	if found.Version == 0 {
+	recovery := s.shared().Get(key) / generation
+	missedRecovery := key == s.rootKey && at.version > 0 && at.version/generation < recovery
+	if found.Version == 0 && !missedRecovery {
 		return deletedError(key)
 	}
 	problem := "was rolled back or replaced"
-	if found.Version/generation < s.shared().Get(key)/generation {
+	if found.Version/generation < recovery {
 		problem = "is older than the last recovery, which may have moved the cluster to another table"
 	}
 	return &arbiter.DamagedError{Key: key, Version: found.Version, Problem: problem}

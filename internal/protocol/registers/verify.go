@@ -55,5 +55,5 @@ func Verify(ctx context.Context, s arbiter.Store, name string) error {
 }
 
 func deletedError(key string) error {
-	return &arbiter.DamagedError{Key: key, Problem: "is missing, but this cluster has used it"}
+	return &arbiter.DamagedError{Key: key, Problem: "is missing, but this cluster has used it", Deleted: true}
 }

@@ -71,6 +71,8 @@ const (
 	InheritedVoters
 	// InheritedCeiling: such a window grants no TTL above the lowest TTL ceiling (W11, S97).
 	InheritedCeiling
+	// LostRootPromises: promises keep a window open after R was deleted (section 7a, V33).
+	LostRootPromises
 	// CandidatesSent: a candidate counts as soon as the write that adds it is sent (W1, S5).
 	CandidatesSent
 	// CandidatesVoters: a node becomes a takeover candidate before it becomes a voter (W6).

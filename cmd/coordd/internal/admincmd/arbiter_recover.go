@@ -8,7 +8,6 @@ import (
 	"io"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -41,9 +40,8 @@ func newArbiterRecover() *cobra.Command {
 stopped. One of them then takes over. Grants resume after a grace period of
 --max-ttl or the recorded TTL ceiling, whichever is longer.
 
-If the DynamoDB table was deleted, pass --create-table. Do not create it yourself:
-running members then stop renewing leases until the recovery ends. If several
-clusters share the table, start this command for all of them at the same time.
+If the DynamoDB table was deleted, leave the members running, and pass
+--create-table. If several clusters share the table, recover each of them.
 
 If the table has no record of the cluster, stop all members and describe it with
 --last-epoch and the flags marked "no record". Never recover in a new table while
@@ -109,9 +107,7 @@ func (o *recoverOptions) run(cmd *cobra.Command) error {
 		err = o.recreate(cmd, r)
 	} else {
 		if o.create && !o.check { // another cluster's recovery may just have created the table
-			wait, stop := context.WithTimeout(cmd.Context(), o.lease)
-			defer stop()
-			o.awaitRecord(wait, r)
+			o.awaitRecord(cmd.Context(), r)
 		}
 		err = o.apply(cmd, r, o.confirm)
 	}
@@ -121,9 +117,8 @@ func (o *recoverOptions) run(cmd *cobra.Command) error {
 	return err
 }
 
-// recreate creates a deleted table and recovers in it. Running members stop renewing leases when they
-// see the empty table, so it asks first. They also write their record of the cluster into it, so it
-// can plan only afterwards.
+// recreate creates a deleted table and recovers in it. Running members write their record of the cluster
+// into it, so it must ask before it can plan.
 func (o *recoverOptions) recreate(cmd *cobra.Command, r registers.Recovery) error {
 	ctx := cmd.Context()
 	table, err := o.store.DynamoDB(ctx, nil)
@@ -140,31 +135,24 @@ func (o *recoverOptions) recreate(cmd *cobra.Command, r registers.Recovery) erro
 		return cli.Exit(cli.ExitUnavailable,
 			errors.New(missing+", so there is no plan yet; omit --check to create it and recover"))
 	}
-	fmt.Fprintln(cmd.ErrOrStderr(), missing+". The recovery will create it.\n"+
-		"Warning: any other cluster in that table then stops renewing its leases. To keep its jobs running, start\n"+
-		"this command with its --name at the same time.")
+	fmt.Fprintln(cmd.ErrOrStderr(), missing+". The recovery will create it.")
 	if err := o.confirm(cmd); err != nil {
 		return err
 	}
-	// Enabling backups can take longer than a lease lasts, so the recovery does not wait for that.
-	created := sync.OnceValue(func() error { return table.Create(ctx) })
-	wait, stop := context.WithCancel(ctx)
-	defer stop()
-	go func() {
-		_ = created()
-		time.AfterFunc(o.lease, stop)
-	}()
 	fmt.Fprintln(cmd.ErrOrStderr(), "Creating the table, and waiting for running members to write their record.")
-	o.awaitRecord(wait, r)
+	failed := table.Create(ctx) // the table may exist even so, without backups
+	o.awaitRecord(ctx, r)
 	err = o.apply(cmd, r, func(*cobra.Command) error { return nil })
-	if failed := created(); failed != nil {
+	if failed != nil {
 		return cli.Exit(cli.ExitUnavailable, failed)
 	}
 	return err
 }
 
-// awaitRecord waits for running members to write their record, until ctx ends.
+// awaitRecord waits up to an authority lease for running members to write their record.
 func (o *recoverOptions) awaitRecord(ctx context.Context, r registers.Recovery) {
+	ctx, cancel := context.WithTimeout(ctx, o.lease)
+	defer cancel()
 	probe := registers.Recovery{Store: r.Store, Name: r.Name}
 	for ctx.Err() == nil {
 		_, err := probe.Plan(ctx, time.Now())
@@ -189,7 +177,7 @@ func (o *recoverOptions) reportUnrecovered(cmd *cobra.Command) {
 	for _, name := range registers.Names(keys) {
 		if name != o.store.Name && !slices.Contains(keys, authority.RootKey(name)) {
 			fmt.Fprintf(cmd.ErrOrStderr(), "Warning: the cluster %q has lost its root register too. Unless its "+
-				"recovery is in progress, run\nthis command with --name %[1]s at once.\n", name)
+				"recovery is in progress, run\nthis command with --name %[1]s before any of its members restarts.\n", name)
 		}
 	}
 }
