@@ -201,7 +201,7 @@ func (a *authorityDriver) transferLeadership(action authority.TransferLeadership
 		if s.Suffrage != raft.Voter || !slices.Contains(action.Targets, identity.NameOf(string(s.ID))) {
 			continue
 		}
-		a.log.Warn("authority window is closed; transferring leadership to a member that can write to the arbiter",
+		a.log.Warn("transferring leadership to a member that can write to the arbiter",
 			"to", s.ID)
 		if err := g.TransferLeadership(ctx, s); err != nil {
 			a.log.Warn("failed to transfer leadership", "err", err)

@@ -10,6 +10,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/delegation"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/domains"
@@ -105,7 +106,7 @@ func (c *domainCluster) DomainTTL() time.Duration {
 	}
 	ttl := timing.DomainTTL(c.cfg.MaxDelegatedTTL, root.Params.Lease())
 	if root.Mode == authority.Fallback || !c.driver.arbiterUsable() { // the ceiling cannot rise
-		return min(ttl, root.Ceiling())
+		c.driver.view(func(m *authority.Machine, _ clock.Instant) { ttl = min(ttl, m.Ceiling()) })
 	}
 	return ttl
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node"
 )
 
 // siteLoad is a job and a probing client at one site.
@@ -220,6 +221,13 @@ func TestJobsSurviveElectionDuringArbiterOutage(t *testing.T) {
 				begin(c)
 				for _, disturb := range []func(leader int){
 					func(leader int) { c.Pause(leader); time.Sleep(fault); c.Resume(leader) },
+					func(leader int) { // its whole network fails
+						c.CutArbiter(leader)
+						c.Partition(c.nodes(leader), c.others(leader))
+						time.Sleep(fault)
+						c.HealAll()
+						begin(c)
+					},
 					func(int) { c.PartitionSite("a"); time.Sleep(fault); c.HealAll() },
 				} {
 					time.Sleep(c.between(time.Second, 10*time.Second))
@@ -236,6 +244,28 @@ func TestJobsSurviveElectionDuringArbiterOutage(t *testing.T) {
 			}})
 		})
 	}
+}
+
+// A node that starts during the outage cannot promise, and the TTL ceiling is too low for the usual domain TTL.
+func TestInheritedWindowAdmitsNodesAndDomains(t *testing.T) {
+	race.SkipSlow(t)
+	cfg := TwoSites()
+	cfg.Spare, cfg.Sites = 1, append(cfg.Sites, "b")
+	cfg.Configure = func(c *node.Config) { c.Authority.MinGracePeriod = leases.DefaultTTL }
+	explore(t, scenario{config: cfg, cost: 10, run: func(c *Cluster) {
+		jobs := []*Job{c.StartJob("job", ClientConfig{}), c.StartJob("@old/job", ClientConfig{})}
+		time.Sleep(authority.DefaultLease)
+		c.failWrites("", faulty.Throttled)
+		leader := c.Leader()
+		c.Pause(leader)
+		time.Sleep(3 * time.Second)
+		c.Resume(leader)
+		c.Leader()
+		c.Start(4)
+		time.Sleep(leases.DefaultTTL)
+		c.mustAcquire("worker", "@new/job", 5*time.Second)
+		c.CheckJobs(jobs...)
+	}})
 }
 
 func TestHealthyClusterSendsNoHeartbeats(t *testing.T) {

@@ -2,8 +2,13 @@ package sim
 
 import (
 	"bytes"
+	"math/rand/v2"
+	"testing"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/testing/race"
+	"github.com/coordd/coordd/internal/testing/tier"
 )
 
 // Scripts for inherited windows (W11). See scripts_test.go.
@@ -87,7 +92,6 @@ func inheritedCandidates(s *Sim) {
 			s.reconnectAll()
 			s.isolate(3)
 			free()
-			s.listed &^= 1 << 3 // no leader has read that version
 		}),
 		when("n3 has taken over", s.mode(authority.Fallback)),
 	)...)
@@ -150,4 +154,68 @@ func inheritedCeiling(s *Sim) {
 		s.competesAt(2),
 		s.tries(b, x, s.lease, 3*s.lease),
 	)...)
+}
+
+// The profiles of TestSeeds rarely have an election during an outage, so this one has many.
+func TestElectionsDuringOutages(t *testing.T) {
+	race.SkipSlow(t)
+	runs, inherited := tier.Seeds(t, 50, 2000), uint64(0)
+	for seed := range runs {
+		p := mixed()
+		p.Name, p.Steps, p.Gap, p.FaultTime, p.Names = "elections", 160, 1.0/5, 0.5, 2
+		p.Members, p.LoseSurvey, p.Lateness, p.Bump = seed%2 == 0, 0.3, 1, []uint32{3, 100, 100}[seed%3]
+		p.Weights = [stepKinds]int{
+			Crash: 1, Wipe: 1, Pause: 4, StallRaft: 3, StallDriver: 3, Isolate: 5, Split: 2, CutNodes: 1,
+			IsolateClient: 3, Acquire: 70, Release: 25, Transfer: 3, MoveLeader: 45, Handover: 1, Unpin: 12,
+		}
+		cfg := Config{Seed: seed, Profile: &p, Script: func(s *Sim) { s.outages(rand.New(rand.NewPCG(seed, 0))) }}
+		r := Run(cfg)
+		if r.Violation != nil {
+			t.Fatal(Report(cfg, r))
+		}
+		inherited += uint64(r.Counts.InheritedWindows)
+	}
+	if inherited < runs {
+		t.Errorf("got %d inherited windows in %d runs, want at least one per run", inherited, runs)
+	}
+}
+
+// outages repeatedly holds back all writes. One of them then takes effect, and the nodes recover one by one.
+func (s *Sim) outages(rng *rand.Rand) {
+	span := func(from, to float64) Time { return Time((from + rng.Float64()*(to-from)) * float64(s.lease)) }
+	at := func(when Time, f func()) {
+		s.at(when, nil, driver, func() {
+			if !s.healed {
+				f()
+			}
+		})
+	}
+	var held []func()
+	var until [len(nodeNames)]Time
+	s.arbiter.delayWrite = func(by *node, key int, _ arbiter.Write, effect func()) bool {
+		if s.now < until[by.id] && key == rootKey {
+			held = append(held, effect)
+		}
+		return s.now < until[by.id]
+	}
+	for start := span(3, 5); start < 30*s.lease; start += span(3, 6) {
+		end, silent := start+span(2, 6), rng.IntN(3) > 0
+		for i, n := range s.nodes {
+			from, to := start+span(0, 0.4), end+span(0, 2)*Time(rng.IntN(2))
+			at(from, func() { until[i] = to })
+			if silent {
+				at(from+span(0, 0.6), func() { extendFault(&n.arbiterCut, to) })
+			}
+		}
+		at(end-span(0, 1), func() {
+			if len(held) > 0 {
+				held[rng.IntN(len(held))]()
+			}
+			held = nil
+		})
+		if step := (Step{Kind: Isolate, A: rng.IntN(len(s.nodes)), For: span(1, 3)}); rng.IntN(2) == 0 {
+			at(end-span(0, 0.5), func() { s.apply(step) })
+		}
+		start = end
+	}
 }

@@ -224,16 +224,16 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 
 // Counts holds event totals for one or more runs.
 type Counts struct {
-	Events                                      int // steps, messages, timers and writes
-	Elections, LeaderTransfers                  int
-	Grants, Holds, Expired, Kept                int
-	Takeovers, Forced, Graces, GracesEnded      int
-	Handovers, Failbacks, Imports, Rebootstraps int
-	Reclaimed, ReclaimsRejected, Abandoned      int
-	Bumps, Ceilings, Unanimous                  int
-	Surveys, Surveyed, Unacknowledged, Breaks   int
-	LateWrites, BootstrapConflicts              int
-	Delegations, DelegatedGrants, Inherited     int
+	Events                                       int // steps, messages, timers and writes
+	Elections, LeaderTransfers                   int
+	Grants, Holds, Expired, Kept                 int
+	Takeovers, Forced, Graces, GracesEnded       int
+	Handovers, Failbacks, Imports, Rebootstraps  int
+	Reclaimed, ReclaimsRejected, Abandoned       int
+	Bumps, Ceilings, Unanimous, InheritedWindows int
+	Surveys, Surveyed, Unacknowledged, Breaks    int
+	LateWrites, BootstrapConflicts               int
+	Delegations, DelegatedGrants, Inherited      int
 }
 
 func (c *Counts) reclaimed(res table.Result, err error) {
@@ -271,6 +271,7 @@ func (c *Counts) add(d Counts) {
 	c.Bumps += d.Bumps
 	c.Ceilings += d.Ceilings
 	c.Unanimous += d.Unanimous
+	c.InheritedWindows += d.InheritedWindows
 	c.Delegations += d.Delegations
 	c.DelegatedGrants += d.DelegatedGrants
 	c.Inherited += d.Inherited

@@ -49,6 +49,9 @@ func (n *node) serveWindow() {
 	left, by := n.window()
 	if by == authority.ByUnanimity && !n.unanimous {
 		n.s.counts.Unanimous++
+		if n.root.Owner.Term < n.server.term {
+			n.s.counts.InheritedWindows++
+		}
 	}
 	n.unanimous = by == authority.ByUnanimity
 	t := n.lessor

@@ -15,7 +15,7 @@ func (m *Machine) nextCandidates() []string {
 	}
 	// An addition needs the member's promise as soon as it is sent (S5). A member that started
 	// during an arbiter outage cannot give one (V16).
-	deferred := m.on(rules.CandidatesDeferred) && l.lastWrite != 0 && l.unconfirmed
+	deferred := m.on(rules.CandidatesDeferred) && (m.awaitsFirstWrite() || l.lastWrite != 0 && l.unconfirmed)
 	return slices.DeleteFunc(slices.Clone(m.node.Candidates), func(name string) bool {
 		listed := slices.Contains(m.r.root.Candidates, name)
 		switch p := m.findAbsent(name); {
@@ -23,7 +23,7 @@ func (m *Machine) nextCandidates() []string {
 			return true
 		case p == nil || p.alive():
 			_, sent := l.candidates[name]
-			return !listed && !sent && deferred
+			return !listed && !sent && deferred && name != m.cfg.Name
 		case m.on(rules.CandidatesDropped) && p.dead():
 			return true // it would prevent unanimity (V15)
 		default:

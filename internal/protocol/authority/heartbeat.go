@@ -61,13 +61,15 @@ func (h *heartbeat) start(now clock.Instant) bool {
 type ownHeartbeat struct {
 	heartbeat
 	wroteAt clock.Instant // end of the latest write, or 0 if that failed
-	lost    int           // consecutive writes with an unknown outcome since the root register changed
+	lost    int           // writes with an unknown outcome since one succeeded or the root register changed
 }
 
 // finish records the result of a write. It reports whether the arbiter showed the register's version.
 func (h *ownHeartbeat) finish(now clock.Instant, from arbiter.Version, err error) (responded bool) {
 	h.busy, h.wroteAt = false, 0
-	if h.lost++; !errors.Is(err, arbiter.ErrUnknown) {
+	if errors.Is(err, arbiter.ErrUnknown) {
+		h.lost++
+	} else if !errors.Is(err, arbiter.ErrUnreachable) { // a failure does not show that writes no longer hang
 		h.lost = 0
 	}
 	if err == nil {

@@ -168,8 +168,8 @@ func (m *Machine) transferLeadership(now clock.Instant) Action {
 // Successors returns the sorted names of the nodes that have just told this leader that they can lead.
 // See CanLead.
 func (m *Machine) Successors(now clock.Instant) (names []string) {
-	if m.leader == nil || m.on(rules.TransferWritable) && m.rejected && m.CanLead(now) {
-		return nil // if only the root register rejects writes, the heartbeats of others prove nothing
+	if m.leader == nil || m.on(rules.TransferWritable) && (m.rejected || m.leader.unconfirmed) && m.CanLead(now) {
+		return nil // if only writes of the root register fail, the heartbeats of others prove nothing
 	}
 	for n, nonce := range m.leader.arbiterSeen {
 		if nonce+1 >= m.leader.polls { // the current poll may have only just started

@@ -373,13 +373,13 @@ func (m *Machine) Swapped(s *Swap, now clock.Instant, err error) {
 }
 
 // addUnresolved remembers a write whose response was lost. To limit memory use it keeps only the
-// latest write per purpose, TTL ceiling (W5), voter record (A4) and set of nodes (W11). If an earlier one takes
+// latest write per purpose, TTL ceiling (W5), voter record (A4) and candidates (W11). If an earlier one takes
 // effect, the machine continues from the register's contents. Writes that need their nonce are all kept.
 func (m *Machine) addUnresolved(s *Swap) {
 	if !s.purpose.needsNonce() {
 		m.unresolved = slices.DeleteFunc(m.unresolved, func(o *Swap) bool {
 			return o.purpose == s.purpose && o.From == s.From && o.root.CeilingMs == s.root.CeilingMs &&
-				slices.Equal(o.root.Voters, s.root.Voters) && slices.Equal(o.root.nodes(), s.root.nodes())
+				slices.Equal(o.root.Voters, s.root.Voters) && slices.Equal(o.root.Candidates, s.root.Candidates)
 		})
 	}
 	m.unresolved = append(m.unresolved, s)
@@ -475,7 +475,8 @@ func (m *Machine) FallbackEpoch() (epoch uint32, ok bool) {
 // lower the TTL ceiling (W5).
 func (m *Machine) Ceiling() time.Duration {
 	c := m.r.root.Ceiling()
-	if m.on(rules.InheritedCeiling) && m.awaitsFirstWrite() {
+	if r := &m.r.root; m.on(rules.InheritedCeiling) &&
+		(m.awaitsFirstWrite() || r.Mode == Raft && r.Owner.Term < m.node.Term) { // the latter on followers
 		c = min(c, m.r.root.Params.MinGrace()) // an earlier leader may have sent such a write (S97)
 	}
 	if f := m.inflight; f != nil && f.From == m.r.version {

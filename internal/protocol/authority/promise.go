@@ -62,12 +62,11 @@ func (m *Machine) supports(in *Inheritance, term uint64) bool {
 	if m.r.version < in.Seq {
 		return true // its writes can no longer succeed
 	}
-	listsOthers := func(r *Root) bool {
-		return slices.ContainsFunc(r.nodes(), func(name string) bool { return !slices.Contains(in.Nodes, name) })
-	}
+	unasked := func(name string) bool { return !slices.Contains(in.Nodes, name) }
+	addsUnasked := func(s *Swap) bool { return slices.ContainsFunc(s.root.Candidates, unasked) }
 	if m.on(rules.InheritedCandidates) &&
-		(listsOthers(&m.r.root) || m.mayTakeEffect(func(s *Swap) bool { return listsOthers(&s.root) })) {
-		return false // one of them could take over (S95)
+		(slices.ContainsFunc(m.r.root.nodes(), unasked) || m.mayTakeEffect(addsUnasked)) {
+		return false // that node could take over (S95)
 	}
 	return !m.on(rules.InheritedVoters) || m.recordsOnly(in.Voters) // or a survey could miss a grant (S96)
 }

@@ -222,7 +222,7 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 	// A leader that cannot make its first write, or that is handing over, also polls to learn who can lead (V26).
 	// Its sequence number is 0, for which no node promises unless it knows how to inherit a window (S3, S4).
 	probe := m.on(rules.CandidatesWritten) && l.lastWrite == 0 || m.HandingOver()
-	outage := m.rejected || !m.ArbiterReachable(now)
+	outage := m.rejected || !m.ArbiterReachable(now) || m.leaderStalled(now)
 	probeDue := m.on(rules.TransferProbe) && (outage || now.Sub(l.readyAt) >= m.lease()/2)
 	if probe && !probeDue || now.Before(l.nextPoll) {
 		return nil
@@ -255,7 +255,7 @@ func (m *Machine) inherit(now clock.Instant) *Inheritance {
 	}
 	names := root.Candidates
 	if m.on(rules.InheritedNodes) { // any member may have led since this version (S94)
-		names = slices.Concat(root.nodes(), m.node.VoterNames, m.node.Candidates)
+		names = append(root.nodes(), m.node.VoterNames...)
 	}
 	// Promises delay a takeover (V25), so they must be both needed and sufficient. A first poll looks for a voter
 	// that can lead instead.
