@@ -38,7 +38,7 @@ var memberProblems = []struct {
 			"in fallback mode, coordd failover --to raft --force gives up the other side",
 	},
 	{
-		func(m member) bool { return m.Reachable && m.Excluded },
+		func(m member) bool { return m.Reachable && m.joining },
 		"waiting for %s to join the Raft group",
 		"if this lasts, read the member's log",
 	},
@@ -60,6 +60,7 @@ type view struct {
 type member struct {
 	*coorddv1.Member
 	partitioned bool // alive at the arbiter
+	joining     bool // it is outside the Raft group, and no grace period keeps a new one from forming
 	syncBlocked bool // it cannot sync until an unreachable member returns or is removed
 }
 
@@ -74,7 +75,7 @@ func Assess(c *coorddv1.ClusterStatus) *coorddv1.Verdict {
 	for _, m := range v.GetMembers() {
 		partitioned := m.TlsError == "" && slices.Contains(v.Authority.GetPartitioned(), m.Name)
 		blocked := slices.ContainsFunc(v.Members, func(o *coorddv1.Member) bool { return v.blocksSync(o, m) })
-		v.members = append(v.members, member{m, partitioned, blocked})
+		v.members = append(v.members, member{m, partitioned, m.Excluded && !v.inGracePeriod(), blocked})
 	}
 	slices.SortStableFunc(v.members, func(a, b member) int { return strings.Compare(a.Name, b.Name) })
 	v.stores = slices.DeleteFunc(slices.Clone(v.Authority.GetArbiter().GetStores()),

@@ -406,6 +406,11 @@ func (s *Store) loadJobs(ctx context.Context, prefix string) (map[string]*job, e
 	if s.jobLists.Leave(); err != nil {
 		return nil, err
 	}
+	if slices.ContainsFunc(shards[:], func(shard jobShard) bool { return !shard.exists() }) { // unused, or wiped
+		if _, err := s.cfg.LostIn(ctx); errors.Is(err, arbiter.ErrDamaged) {
+			return nil, unreachable(err)
+		}
+	}
 	all := map[string]*job{}
 	for _, shard := range shards {
 		maps.Copy(all, shard.Jobs)

@@ -1142,3 +1142,11 @@ func TestStartIsRecordedBeforeItsJobIsMarked(t *testing.T) {
 		t.Errorf("the retry started: %v, and marked the job: %v (%v)", started, mark.exists(), err)
 	}
 }
+
+func TestWipedTableIsNotAnEmptyListOfJobs(t *testing.T) {
+	f := newFixture()
+	f.cfg.LostIn = func(context.Context) (uint32, error) { return 0, &arbiter.DamagedError{Deleted: true} }
+	if jobs, err := f.Jobs(t.Context(), ""); !errors.Is(err, leases.ErrUnavailable) {
+		t.Errorf("got %v and %v, want an error", jobs, err)
+	}
+}

@@ -137,8 +137,11 @@ func (v *ReportView) addRegisters(ctx context.Context, set *replicated.Store, cl
 	if set.Plain() {
 		store, initCommand = v.Stores[0].Name, "coordd arbiter init --table NAME"
 	}
+	own := registers.Verify(ctx, set, cluster)
 	if errors.Is(checkInitialized(ctx, set), arbiter.ErrNotInitialized) {
-		v.add(store, check.Warn("initialized", "no; a new cluster needs %s", initCommand))
+		if errors.Is(own, registers.ErrNoRecord) { // after a wipe, that command is unsafe
+			v.add(store, check.Warn("initialized", "no; a new cluster needs %s", initCommand))
+		}
 	} else if err := arbiter.CheckBootstrap(ctx, set, cluster); errors.Is(err, arbiter.ErrNameUnknown) {
 		cause, _ := errs.Split(err)
 		v.add(store, check.Warn("name", "%s; pass the members' --arbiter-name as --name", cause))
@@ -146,7 +149,11 @@ func (v *ReportView) addRegisters(ctx context.Context, set *replicated.Store, cl
 	others, _ := arbiter.Clusters(ctx, set) // Verify reads them too, and reports the error
 	others = slices.DeleteFunc(others, func(c string) bool { return c == cluster })
 	for _, c := range append([]string{cluster}, others...) {
-		switch err := registers.Verify(ctx, set, c); {
+		err := own
+		if c != cluster {
+			err = registers.Verify(ctx, set, c)
+		}
+		switch {
 		case errors.Is(err, registers.ErrNoRecord):
 			v.add(store, check.Pass(name, "no record of cluster %q", c))
 		case err == nil:

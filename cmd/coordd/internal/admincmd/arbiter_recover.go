@@ -188,7 +188,7 @@ func (o *recoverOptions) confirm(cmd *cobra.Command) error {
 			"Both grant the same leases when the old one returns. Delete it, or stop every member that uses it.")
 	if !o.yes && !cli.PromptFor(cmd.InOrStdin(), cmd.ErrOrStderr(),
 		"This interrupts service. Type the cluster's name ("+o.store.Name+") to continue: ", o.store.Name) {
-		return cli.Usagef("canceled: the name did not match")
+		return cli.Usagef("canceled: the name did not match; in a script, pass --yes")
 	}
 	return nil
 }
@@ -270,7 +270,7 @@ type recoveryView struct {
 }
 
 func (v recoveryView) WriteText(w io.Writer) {
-	basis := "--max-ttl plus clock drift"
+	basis := "--max-ttl plus clock drift; lower it if no TTL is that long"
 	if v.ceiling > v.maxTTL {
 		basis = fmt.Sprintf("the TTL ceiling is %v, so a holder's TTL may exceed --max-ttl", v.ceiling)
 	}
@@ -278,7 +278,7 @@ func (v recoveryView) WriteText(w io.Writer) {
 		"cluster", v.Cluster.String(),
 		"new epoch", fmt.Sprint(v.NewEpoch),
 		"takeover candidates", strings.Join(v.Candidates, ", "),
-		"grace period", fmt.Sprintf("%v (%s)", time.Duration(v.GraceMS)*time.Millisecond, basis),
+		"grace period", fmt.Sprintf("%v without new leases (%s)", time.Duration(v.GraceMS)*time.Millisecond, basis),
 		"run records", "may be lost; run --once and --checkpoint-dir need coordd arbiter accept-lost-runs first")
 }
 
@@ -314,7 +314,7 @@ started, so first stop any script that may retry one.`,
 			if err != nil {
 				known, _ := arbiter.KnownNames(ctx, store)
 				return cli.Exit(cli.ExitBadData, fmt.Errorf("cluster %q has no valid root register: "+
-					"check --name (the arbiter knows %q), or run coordd arbiter recover first", flags.Name, known))
+					"run coordd arbiter recover first, or check --name (the arbiter knows %q)", flags.Name, known))
 			}
 			var accepted bool
 			cutoff := time.Now()
