@@ -99,8 +99,7 @@ ci: deps lint-and-python test test-integration test-deploy ## run everything tha
 # The Python tests mostly wait, so lint gets the CPU time that they leave.
 .PHONY: lint-and-python
 lint-and-python: build
-	nice -n 19 $(MAKE) lint >bin/lint.log 2>&1 & lint=$$!; code=0; \
-		$(MAKE) test-python || code=$$?; wait $$lint || code=$$?; cat bin/lint.log; exit $$code
+	+@scripts/beside test-python lint
 
 .PHONY: deps
 deps: ## install the databases, emulators and Python tools for the tests
@@ -125,13 +124,20 @@ RACE_ENV := env CGO_ENABLED=1 GORACE=atexit_sleep_ms=0
 test-integration: export COORDD_TIER := integration
 test-integration: ## test every module with the race detector, real processes and real stores
 	$(STEP) 'race detector' $(RACE_ENV) $(GOTEST) $(RACE) $(OTHERS)
-	$(STEP) 'scenarios with the race detector' $(RACE_ENV) xargs -n 1 -P 2 $(GOTEST) $(RACE) $(SCENARIOS) -run <<<'$(RACE_SCENARIOS)'
-	$(STEP) 'large scenarios' $(GOTEST) -vet=off -count=1 -run '^($(LARGE_SCENARIOS))$$' $(SCENARIOS)
+	+@scripts/beside test-real-time test-virtual-time
+	$(STEP) 'guards' $(RACE_ENV) scripts/conformance .:$(GUARDS) $(GUARD_MODULES:=:./...) -- $(RACE)
+	$(foreach m,$(OTHER_MODULES),$(STEP) '$(m)' $(RACE_ENV) sh -c 'cd $(m) && $(GOTEST) $(RACE) ./...'$(newline))
+
+# These are parts of test-integration. The first mostly waits, and the second only computes.
+.PHONY: test-real-time test-virtual-time
+test-real-time:
 	$(STEP) 'real clocks' $(RACE_ENV) $(GOTEST) $(RACE) -p 1 $(REALTIME)
 	$(STEP) 'members with the race detector' $(RACE_ENV) $(GOTEST) $(RACE) -run '$(RACE_PROCESSES)' $(PROCESSES)
 	$(STEP) 'real processes' $(GOTEST) -vet=off -count=1 -timeout 30m -skip '$(RACE_PROCESSES)' $(PROCESSES)
-	$(STEP) 'guards' $(RACE_ENV) scripts/conformance .:$(GUARDS) $(GUARD_MODULES:=:./...) -- $(RACE)
-	$(foreach m,$(OTHER_MODULES),$(STEP) '$(m)' $(RACE_ENV) sh -c 'cd $(m) && $(GOTEST) $(RACE) ./...'$(newline))
+
+test-virtual-time:
+	$(STEP) 'scenarios with the race detector' $(RACE_ENV) xargs -n 1 -P 2 $(GOTEST) $(RACE) $(SCENARIOS) -run <<<'$(RACE_SCENARIOS)'
+	$(STEP) 'large scenarios' $(GOTEST) -vet=off -count=1 -run '^($(LARGE_SCENARIOS))$$' $(SCENARIOS)
 
 .PHONY: test-python
 test-python: build ## check the Python package with mypy, and test it against bin/coordd

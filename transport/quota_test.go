@@ -24,6 +24,7 @@ import (
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
@@ -409,6 +410,7 @@ func TestRejectionsOfOthersPauseNoSession(t *testing.T) {
 }
 
 func TestManySessionsShareTheLimitOnRejections(t *testing.T) {
+	race.SkipSlow(t)
 	invalid := slices.Repeat([]leases.Ref{{Name: "other", Token: tenantLease.Token}}, 128)
 	rule := `rules: [{subjects: ["cert:tenant"], names: [job], verbs: [acquire], max-percent: 100}]`
 	testRules(t, rule, &backend{}, func(t *testing.T, cfg transport.DialConfig) {
@@ -438,6 +440,7 @@ func TestManySessionsShareTheLimitOnRejections(t *testing.T) {
 
 // No session has enough rejections to pause. They are worth 3,000 calls outside a session.
 func TestShortSessionsAreDelayed(t *testing.T) {
+	race.SkipSlow(t)
 	long := &coorddv1.LeaseRef{Name: strings.Repeat("n", leases.MaxName), Token: uint64(tenantLease.Token)}
 	denied := &coorddv1.Call_Renew{Renew: &coorddv1.Renew{Leases: slices.Repeat([]*coorddv1.LeaseRef{long}, 42)}}
 	testQuota(t, &backend{}, func(t *testing.T, cfg transport.DialConfig) {

@@ -380,6 +380,7 @@ func testOverload(t *testing.T, throttle bool) {
 
 // Each of these calls uses the same arbiter as the renewals in fallback mode.
 func TestReadersEndNoLease(t *testing.T) {
+	large(t)
 	race.SkipSlow(t)
 	t.Parallel()
 	type call func(ctx context.Context, n *node.Node, i int) error
@@ -446,6 +447,7 @@ func TestReadersEndNoLease(t *testing.T) {
 
 // In a partition, both sites write every shard. That is the most that a takeover asks of the stores.
 func TestListsGiveWayToATakeover(t *testing.T) {
+	large(t)
 	race.SkipSlow(t)
 	const rate = 400 // the least in docs/reference/capacity.md
 	explore(t, scenario{config: ThreeClouds(), cost: 50, run: func(c *Cluster) {
@@ -518,6 +520,7 @@ func TestLoadOnThreeStoresLosesNoLease(t *testing.T) {
 
 // While failbacks fail, each member forms a group of its own. They must not all test the arbiter at once.
 func TestFailbackAfterFailedAttemptsNeedsLittleCapacity(t *testing.T) {
+	large(t)
 	race.SkipSlow(t)
 	t.Parallel()
 	runLoadTest(t, 0, leases.DefaultShards, 100, func(l *loadTest) {

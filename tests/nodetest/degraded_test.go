@@ -86,6 +86,7 @@ func TestDegradedArbiterStopsNoJob(t *testing.T) {
 }
 
 func TestSlowerArbiterEndsNoShortLease(t *testing.T) {
+	large(t)
 	race.SkipSlow(t)
 	t.Parallel()
 	const ttl = 5 * time.Second

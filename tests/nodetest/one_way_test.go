@@ -79,6 +79,7 @@ func TestJobsSurviveMembersThatAcceptNoConnections(t *testing.T) {
 }
 
 func TestLeaderThatAcceptsNoConnectionsMustBeIgnored(t *testing.T) {
+	large(t)
 	requireViolation(t, oneWay(ThreeClouds(), leadersSite), rules.OneWayIgnored, 0)
 }
 

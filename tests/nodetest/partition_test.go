@@ -198,6 +198,7 @@ func TestArbiterOutageAfterFollowerDeath(t *testing.T) {
 
 // A short fault causes an election during an arbiter outage. The new leader inherits the window (W11).
 func TestJobsSurviveElectionDuringArbiterOutage(t *testing.T) {
+	large(t)
 	race.SkipSlow(t)
 	const fault = 4 * time.Second
 	outages := map[string]func(*Cluster){

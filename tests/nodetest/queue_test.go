@@ -189,7 +189,11 @@ func (c *Cluster) checkGrantOrder(got []grantSpan, dead map[string]clock.Instant
 }
 
 func TestWaitersAreGrantedInFIFOOrder(t *testing.T) { explore(t, longQueue) }
-func TestLongQueueNeedsFIFO(t *testing.T)           { requireViolation(t, longQueue, rules.FIFO, 0) }
+
+func TestLongQueueNeedsFIFO(t *testing.T) {
+	large(t)
+	requireViolation(t, longQueue, rules.FIFO, 0)
+}
 
 func TestLongQueueNeedsFirstDeadline(t *testing.T) {
 	large(t)

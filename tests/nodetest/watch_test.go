@@ -394,6 +394,7 @@ func watching(corrupt func(leases.Batch) leases.Batch) scenario {
 func TestWatchDeliversEveryChangeInOrder(t *testing.T) { explore(t, watched) }
 
 func TestMirrorDetectsCorruptedWatch(t *testing.T) {
+	large(t)
 	race.SkipSlow(t)
 	t.Parallel()
 	for desc, corrupt := range map[string]func(leases.Batch) leases.Batch{

@@ -5,6 +5,7 @@ import (
 	"math"
 	"testing"
 
+	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -42,6 +43,7 @@ func TestCopyInBatchesMissesNoChange(t *testing.T) {
 }
 
 func TestOldTableDoesNotDisplaceNewerFloors(t *testing.T) {
+	race.SkipSlow(t)
 	s := Scope{Table: new(Table)}
 	fill := func(prefix string) {
 		for i := range Limit {

@@ -23,12 +23,10 @@ type plan struct {
 	maxAttempts uint32
 	retryDelay  time.Duration
 
-	after       time.Time // only later times may run
-	notYet      time.Time // the first time that a member's clock has not reached; zero if unknown
-	failed      time.Time // the time whose attempt failed last
-	retryAt     time.Time
-	refused     time.Time // the latest time that was passed over in this round of tries; zero if none
-	pausedUntil time.Time // when the next round starts
+	after   time.Time // only later times may run
+	notYet  time.Time // the first time that a member's clock has not reached; zero if unknown
+	failed  time.Time // the time whose attempt failed last
+	retryAt time.Time
 }
 
 func (p *plan) validate() error {
@@ -82,11 +80,9 @@ func (p *plan) next(now time.Time) (due, at time.Time) {
 			break
 		}
 	}
-	due = p.schedule.Next(latest(p.after, p.refused, before, reached.Add(-maxAge)))
+	due = p.schedule.Next(latest(p.after, before, reached.Add(-maxAge)))
 	at = due.Add(p.startDelay)
 	switch {
-	case now.Before(p.pausedUntil):
-		return due, latest(at, p.pausedUntil)
 	case due.Equal(p.failed):
 		return due, p.retryAt
 	case p.isEarly(due) && !at.After(now):
@@ -113,12 +109,10 @@ func (p *plan) fail(due time.Time, attempts uint32, now time.Time) (delay time.D
 	return delay, true
 }
 
-// postpone handles a time that needs an operator. It does not hold up the next one. If that is not due yet, a new round
-// begins with the oldest time after a delay, because the operator may have allowed all of them by then.
+// postpone handles a time that needs an operator. It is retried, but does not hold up the next one.
 func (p *plan) postpone(due, now time.Time) {
-	p.refused = due
-	if wait := p.schedule.Next(due).Add(p.startDelay).Sub(now); wait > 0 {
-		p.refused, p.pausedUntil = time.Time{}, now.Add(min(p.retryDelay, wait))
+	if p.fail(due, 0, now); !p.retryAt.Before(p.schedule.Next(due).Add(p.startDelay)) {
+		p.finish(due)
 	}
 }
 

@@ -169,21 +169,13 @@ func TestDefaultWait(t *testing.T) {
 	}
 }
 
-// A refused time neither delays the next nor is dropped while that is refused too.
-func TestRefusedTimesAreTriedInRounds(t *testing.T) {
+func TestPostponedTimeDoesNotDelayTheNext(t *testing.T) {
 	p := plan{schedule: mustParse(t, "0 2 * * *"), catchUp: 3, maxAttempts: 5, retryDelay: time.Hour}
 	p.after, p.notYet = december(t, "01 02:00"), december(t, "09 02:00")
-	var tries []string
-	for now := december(t, "03 00:30"); len(tries) < 6; {
-		due, at := p.next(now)
-		if at.After(now) {
-			now = at
-			continue
+	for _, step := range [][2]string{{"02 12:00", "02 13:00"}, {"03 01:30", "03 02:00"}} {
+		p.postpone(december(t, "02 02:00"), december(t, step[0]))
+		if _, at := p.next(december(t, step[0])); !at.Equal(december(t, step[1])) {
+			t.Errorf("at %s: the next attempt is at %v, want %s", step[0], at, step[1])
 		}
-		tries = append(tries, due.Format("02")+"@"+now.Format("15:04"))
-		p.postpone(due, now)
-	}
-	if got, want := strings.Join(tries, " "), "02@00:30 02@01:30 02@02:00 03@02:00 02@03:00 03@03:00"; got != want {
-		t.Errorf("got %s, want %s", got, want)
 	}
 }
