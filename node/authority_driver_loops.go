@@ -147,14 +147,13 @@ func (a *authorityDriver) probeWrites() {
 
 // watchLostRuns keeps a.runsBlocked current. It reads the arbiter only until a loss is accepted.
 func (a *authorityDriver) watchLostRuns() {
-	var accepted uint32
 	for ; a.ctx.Err() == nil; a.pause(a.lease() / 5) {
-		if root, _ := a.root(); root.RunsLost != accepted {
+		if root, _ := a.root(); root.RunsLost != a.lossAccepted.Load() {
 			ctx, cancel := a.callContext()
 			pending, err := runstore.LossPending(ctx, a.cfg.Arbiter, a.cfg.ArbiterName, root.RunsLost)
 			if cancel(); err == nil {
 				if a.runsBlocked.Store(pending); !pending {
-					accepted = root.RunsLost
+					a.lossAccepted.Store(root.RunsLost)
 				}
 			}
 		}

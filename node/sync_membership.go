@@ -43,6 +43,16 @@ func (sm *syncMembership) Arbiter() (arbiter.Store, string) {
 	return sm.clientCalls.Limit(sm.arbiter), sm.cfg.ArbiterName + "/checkpoints/" + cluster.String() + "/"
 }
 
+// ArbiterLost implements statesync.Membership.
+func (sm *syncMembership) ArbiterLost() bool {
+	if !sm.driver.inUse() {
+		return false
+	}
+	lost := sm.driver.err() != nil // first, because a recovery ends that error
+	root, _ := sm.driver.root()
+	return lost || root.RunsLost != sm.driver.lossAccepted.Load()
+}
+
 // Members returns the committed Raft configuration plus any other members in the root register.
 // Those are from a previous group and may still hold data. In fallback mode the root register's
 // entry for a name is the newer one.

@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 func TestRecoveryAfterRootIsDeleted(t *testing.T) {
@@ -88,6 +89,32 @@ func TestJobsOutlastAnEmptyTable(t *testing.T) {
 		c.WaitMode(authority.Raft)
 		c.t.Logf("job headroom %v", c.CheckJobs(jobs...))
 	}})
+}
+
+// The watermark is lost with the table, and only the lost site has the latest save.
+func TestEmptyTableRestoresNoStaleCheckpoint(t *testing.T) {
+	race.SkipSlow(t)
+	once(t, withArbiter(twoByTwo()), func(c *Cluster) {
+		c.waitSynced()
+		c.expectJob("first", "", nil, saves("old"))
+		c.PartitionSite("aws")
+		c.WaitMode(authority.Fallback)
+		time.Sleep(leases.DefaultTTL)
+		h := c.acquireJob("second", 3*time.Second)
+		c.expect("save at one site", c.writer(1).put(0, h.Token(), "new", peers.Auto, 5*time.Second), nil)
+		c.KillSite("aws")
+		c.WaitMode(authority.Raft)
+		time.Sleep(leases.DefaultTTL)
+		backuptest.Backup{}.Restore(c.arbiter, "")
+		time.Sleep(authority.DefaultLease)
+		for _, when := range []string{"before", "after"} {
+			if got, err := c.get(2, true, 5*time.Second); err == nil && got.Complete {
+				c.Violationf("%s a recovery: got a complete read of %+v", when, got.View.Winner)
+			}
+			c.recoverRegisters(authority.DefaultCeiling)
+			c.WaitMode(authority.Raft)
+		}
+	})
 }
 
 // recoverRegisters runs a recovery, and waits for the takeover that follows.

@@ -157,6 +157,7 @@ func TestJobsSurviveFailuresInQuickSuccession(t *testing.T) {
 }
 
 func TestFullWindowAfterAnInterruptionEndsJobs(t *testing.T) {
+	large(t)
 	requireViolation(t, flap((*Cluster).loseProvider), rules.WindowShort, 0)
 }
 
@@ -227,6 +228,11 @@ func TestLeaderThatCannotWriteIsReplaced(t *testing.T) {
 	for name, fail := range map[string]func(c *Cluster, leader, follower int){
 		"a follower is down": func(c *Cluster, leader, follower int) {
 			c.rejectWrites(leader)
+			c.Crash(follower)
+		},
+		"only its writes of the root register hang": func(c *Cluster, leader, follower int) {
+			c.failWrites(authority.RootKey("coordd"), faulty.LostRequest, leader)
+			time.Sleep(2 * authority.DefaultLease)
 			c.Crash(follower)
 		},
 		"the others get no responses": func(c *Cluster, leader, follower int) {

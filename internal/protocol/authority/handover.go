@@ -34,6 +34,8 @@ func (m *Machine) Handover(now clock.Instant, done func(error)) {
 	switch {
 	case m.handover != nil:
 		done(&leases.UnavailableError{Reason: "a handover is already in progress"})
+	case m.rootErr != nil:
+		done(errs.Errorf(leases.ErrUnavailable, "%v", m.rootErr))
 	case m.r.root.Mode != Raft || !m.ready() || m.leader.opened == 0 || !now.Before(m.leader.until):
 		done(&leases.UnavailableError{Reason: "this node is not the leader or its authority lease has expired"})
 	case m.r.root.Epoch >= tokens.MaxEpoch:

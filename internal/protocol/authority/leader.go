@@ -168,11 +168,18 @@ func (m *Machine) transferLeadership(now clock.Instant) Action {
 // Successors returns the sorted names of the nodes that have just told this leader that they can lead.
 // See CanLead.
 func (m *Machine) Successors(now clock.Instant) (names []string) {
-	if m.leader == nil || m.on(rules.TransferWritable) && (m.rejected || m.leader.unconfirmed) && m.CanLead(now) {
-		return nil // if only writes of the root register fail, the heartbeats of others prove nothing
+	l := m.leader
+	if l == nil {
+		return nil
 	}
-	for n, nonce := range m.leader.arbiterSeen {
-		if nonce+1 >= m.leader.polls { // the current poll may have only just started
+	// If only writes of the root register fail, the heartbeats of others prove nothing. But writes may hang for
+	// this node alone, so that counts only while promises can open the window.
+	mayOpen := len(m.absent) == 0 && (l.closedSince == 0 || now.Sub(l.closedSince) < m.lease())
+	if m.on(rules.TransferWritable) && (m.rejected || l.unconfirmed && mayOpen) && m.CanLead(now) {
+		return nil
+	}
+	for n, nonce := range l.arbiterSeen {
+		if nonce+1 >= l.polls { // the current poll may have only just started
 			names = append(names, n)
 		}
 	}

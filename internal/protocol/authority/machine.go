@@ -205,6 +205,10 @@ func (m *Machine) setErr(err error) {
 	damage, ok := errors.AsType[*arbiter.DamagedError](err)
 	// Another node may have acted on a replaced register, even if that has since been deleted too.
 	m.rootErr, m.rootGone = err, ok && damage.Deleted && (m.rootErr == nil || m.rootGone)
+	if m.RootGone() && m.handover != nil && m.leader != nil && m.pendingTakeover() == 0 {
+		m.leader.suspended = false
+		m.abortHandover(err.Error())
+	}
 }
 
 // RootGone reports whether the root register was deleted in Raft mode. No node can take over before

@@ -151,6 +151,7 @@ func (s checkpointBackend) Get(
 		loadCtx, cancel := optionalContext(ctx)
 		mark, _, _ := m.load(loadCtx, k) // mark shows a failure
 		cancel()
+		mark.Unavailable = mark.Unavailable || s.cfg.Membership.ArbiterLost() // it may be missing or too low
 		read = func(done func(checkpoints.ReadResult)) func() {
 			return s.checkpoints.ReadWithWatermark(k, r.Seen, mark, done)
 		}

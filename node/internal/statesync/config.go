@@ -51,6 +51,8 @@ type Membership interface {
 	// Arbiter returns the store and the key prefix for watermarks. The store is nil if the cluster
 	// has no arbiter.
 	Arbiter() (store arbiter.Store, prefix string)
+	// ArbiterLost reports whether the arbiter may have lost registers, and no operator has accepted that yet.
+	ArbiterLost() bool
 }
 
 // TokenVerifier checks the fencing tokens of checkpoint writes.

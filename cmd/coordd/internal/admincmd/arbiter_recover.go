@@ -185,7 +185,7 @@ func (o *recoverOptions) reportUnrecovered(cmd *cobra.Command) {
 func (o *recoverOptions) confirm(cmd *cobra.Command) error {
 	fmt.Fprintln(cmd.ErrOrStderr(),
 		"Warning: if this arbiter replaces one that is only unreachable, a recovery creates two clusters.\n"+
-			"Both grant the same leases when the old one returns. Delete it, or stop every member that uses it.")
+			"Both grant the same leases when the old one returns. Stop every member that uses it, even if it was deleted.")
 	if !o.yes && !cli.PromptFor(cmd.InOrStdin(), cmd.ErrOrStderr(),
 		"This interrupts service. Type the cluster's name ("+o.store.Name+") to continue: ", o.store.Name) {
 		return cli.Usagef("canceled: the name did not match; in a script, pass --yes")
@@ -279,7 +279,7 @@ func (v recoveryView) WriteText(w io.Writer) {
 		"new epoch", fmt.Sprint(v.NewEpoch),
 		"takeover candidates", strings.Join(v.Candidates, ", "),
 		"grace period", fmt.Sprintf("%v without new leases (%s)", time.Duration(v.GraceMS)*time.Millisecond, basis),
-		"run records", "may be lost; run --once and --checkpoint-dir need coordd arbiter accept-lost-runs first")
+		"run records", "may be lost; run --once and checkpoint restores need coordd arbiter accept-lost-runs first")
 }
 
 func newArbiterAcceptLostRuns() *cobra.Command {

@@ -77,6 +77,7 @@ type scheduler struct {
 	job
 	plan    plan
 	staleAt clock.Instant // when the plan's choice of the key is too old to act on
+	blocked bool          // the last result of the check in refusesAllKeys
 }
 
 // loop follows the plan until a signal or a permanent error.
@@ -181,7 +182,11 @@ func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.
 		s.plan.fail(due, 0, time.Now())
 	case errs.IsAny(t.err, runs.ErrRecordsLost, errKeyRefused):
 		s.warnf("cron %s: cannot start key %q: %s", s.name, s.once.key, cli.OneLine(t.err))
-		s.plan.postpone(due, time.Now())
+		if s.refusesAllKeys(ctx, c, t.err) {
+			s.plan.fail(due, 0, time.Now())
+		} else {
+			s.plan.postpone(due, time.Now())
+		}
 	case !s.stopping:
 		next := fmt.Sprintf("giving up after %d attempts", s.attempt.Attempt)
 		if delay, again := s.plan.fail(due, s.attempt.Attempt, time.Now()); again {
@@ -194,6 +199,20 @@ func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.
 		s.warnf("cron %s: %s; %s", s.name, cause, next)
 	}
 	return nil
+}
+
+// refusesAllKeys reports whether err came from a loss that an operator has yet to accept. Later times would then be
+// refused too, so the current one keeps its turn.
+func (s *scheduler) refusesAllKeys(ctx context.Context, c *client.Client, err error) bool {
+	if !errors.Is(err, runs.ErrRecordsLost) {
+		return false
+	}
+	ctx, cancel := cli.WithTimeout(ctx, s.conn.Timeout)
+	defer cancel()
+	_, err = c.RecentRuns(ctx, s.name, s.once.key)
+	before := s.blocked // the loss may have been accepted since the refusal
+	s.blocked = err != nil
+	return before || s.blocked
 }
 
 // isBrokenPipe reports whether f is a pipe that has lost its reader.

@@ -3,6 +3,7 @@ package runcmd
 import (
 	"context"
 	"os"
+	"regexp"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -73,8 +74,8 @@ func (r refusingRuns) SetSchedule(ctx context.Context, lease string, s *runs.Sch
 	return r.Backend.SetSchedule(ctx, lease, s)
 }
 
-func TestCronOutlastsChangesOfThePolicyAndTheSchedule(t *testing.T) {
-	tier.Require(t, tier.Integration)
+// cronUntilCompleted schedules a job for every second, and returns the log up to its first completed key.
+func cronUntilCompleted(t *testing.T, backend leases.Backend, p plan) string {
 	var stderr syncbuf.Buffer
 	s := &scheduler{job: job{name: "job", argv: []string{"true"}, stderr: &stderr, signals: make(chan os.Signal, 1)}}
 	s.path, _ = lookPath("true")
@@ -83,9 +84,9 @@ func TestCronOutlastsChangesOfThePolicyAndTheSchedule(t *testing.T) {
 	if err := s.validate(s.name, func(flag string) bool { return flag == "schedule" }); err != nil {
 		t.Fatal(err)
 	}
-	s.plan = plan{schedule: s.schedule.Schedule, maxAttempts: 5, retryDelay: time.Minute}
-	s.startAttempt = s.startWithinLimits
-	c := client.New(&refusingNode{Node: startNode(t)})
+	s.plan, s.startAttempt = p, s.startWithinLimits
+	s.plan.schedule = s.schedule.Schedule
+	c := client.New(backend)
 	defer c.Close(t.Context())
 	ended := make(chan error, 1)
 	go func() { ended <- s.loop(t.Context(), c) }()
@@ -100,7 +101,52 @@ func TestCronOutlastsChangesOfThePolicyAndTheSchedule(t *testing.T) {
 		}
 	}
 	s.signals <- unix.SIGTERM
-	if <-ended; !strings.Contains(stderr.String(), "want less; retrying\n") {
-		t.Errorf("got %q, want the acquire retried within its wait", stderr.String())
+	<-ended
+	return stderr.String()
+}
+
+func TestCronOutlastsChangesOfThePolicyAndTheSchedule(t *testing.T) {
+	tier.Require(t, tier.Integration)
+	log := cronUntilCompleted(t, &refusingNode{Node: startNode(t)}, plan{maxAttempts: 5, retryDelay: time.Minute})
+	if !strings.Contains(log, "want less; retrying\n") {
+		t.Errorf("got %q, want the acquire retried within its wait", log)
+	}
+}
+
+// blockedNode reports a loss of run records until a number of starts have been refused.
+type blockedNode struct {
+	*node.Node
+	refusals atomic.Int32 // that are left
+}
+
+type blockedRuns struct {
+	runs.Backend
+	n *blockedNode
+}
+
+func (n *blockedNode) Runs() runs.Backend { return blockedRuns{n.Node.Runs(), n} }
+
+func (r blockedRuns) Start(ctx context.Context, h runs.Holder, noRetry bool) (runs.Run, bool, error) {
+	if r.n.refusals.Add(-1) >= 0 {
+		return runs.Run{}, false, runs.ErrRecordsLost
+	}
+	return r.Backend.Start(ctx, h, noRetry)
+}
+
+func (r blockedRuns) List(ctx context.Context, req runs.ListRequest) (runs.Page, error) {
+	if req.Recent && r.n.refusals.Load() > 0 {
+		return runs.Page{}, runs.ErrRecordsLost
+	}
+	return r.Backend.List(ctx, req)
+}
+
+func TestCronCatchesUpAfterALossIsAccepted(t *testing.T) {
+	tier.Require(t, tier.Integration)
+	n := &blockedNode{Node: startNode(t)}
+	n.refusals.Store(10) // for two scheduled times
+	log := cronUntilCompleted(t, n, plan{catchUp: 100, maxAttempts: 5, retryDelay: time.Minute})
+	keys := regexp.MustCompile(`(?:cannot start|completed) key "(.*?)"`).FindAllStringSubmatch(log, 11)
+	if len(keys) < 11 || keys[0][1] != keys[10][1] {
+		t.Errorf("got %q, want the first refused key to run first", log)
 	}
 }
