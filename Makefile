@@ -31,9 +31,11 @@ SCENARIOS := ./tests/nodetest
 RACE_SCENARIOS := Safe EveryAuthorityChange|JobsSurviveSiteLoss|RollingRestart|TopicDelivers|WatchDelivers
 # These are too slow for the fast tier.
 LARGE_SCENARIOS = $(shell awk '/^func Test/ {name = $$2} /^\tlarge/ {print name}' $(SCENARIOS)/*_test.go | grep -o '^Test\w*' | paste -sd '|' -)
+# These only compute, or use virtual time.
+VIRTUAL := ./arbiter/replicated ./internal/protocol/... ./internal/state/... ./leases/table ./tests/sim ./vclock/...
 # The race detector has nothing to check in these.
 NO_RACE := ./tests/arch ./tests/deploytest
-OTHERS = $(filter-out $(shell go list $(REALTIME) $(PROCESSES) $(GUARDS) $(SCENARIOS) $(NO_RACE)),$(shell go list ./...))
+OTHERS = $(filter-out $(shell go list $(REALTIME) $(PROCESSES) $(GUARDS) $(SCENARIOS) $(VIRTUAL) $(NO_RACE)),$(shell go list ./...))
 
 # `make build RELEASE=1.2.3` overrides the version in the source.
 RELEASE :=
@@ -136,6 +138,7 @@ test-real-time:
 	$(STEP) 'real processes' $(GOTEST) -vet=off -count=1 -timeout 30m -skip '$(RACE_PROCESSES)' $(PROCESSES)
 
 test-virtual-time:
+	$(STEP) 'virtual time with the race detector' $(RACE_ENV) $(GOTEST) $(RACE) $(VIRTUAL)
 	$(STEP) 'scenarios with the race detector' $(RACE_ENV) xargs -n 1 -P 2 $(GOTEST) $(RACE) $(SCENARIOS) -run <<<'$(RACE_SCENARIOS)'
 	$(STEP) 'large scenarios' $(GOTEST) -vet=off -count=1 -run '^($(LARGE_SCENARIOS))$$' $(SCENARIOS)
 
