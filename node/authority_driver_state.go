@@ -70,6 +70,7 @@ func (a *authorityDriver) checkSuccessor(successor directory.Peer) error {
 	})
 	name, began := "the current leader", a.clock.Now()
 	switch {
+	case a.err() != nil: // other registers may still accept writes
 	case proved:
 		return nil
 	case successor.NoArbiter:

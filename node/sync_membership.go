@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"maps"
 	"slices"
 	"strings"
@@ -44,13 +45,12 @@ func (sm *syncMembership) Arbiter() (arbiter.Store, string) {
 }
 
 // ArbiterLost implements statesync.Membership.
-func (sm *syncMembership) ArbiterLost() bool {
+func (sm *syncMembership) ArbiterLost(ctx context.Context) bool {
 	if !sm.driver.inUse() {
 		return false
 	}
-	lost := sm.driver.err() != nil // first, because a recovery ends that error
-	root, _ := sm.driver.root()
-	return lost || root.RunsLost != sm.driver.lossAccepted.Load()
+	epoch, err := sm.driver.runsLostIn(ctx)
+	return err != nil || epoch != sm.driver.lossAccepted.Load()
 }
 
 // Members returns the committed Raft configuration plus any other members in the root register.

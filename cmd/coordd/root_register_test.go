@@ -186,9 +186,9 @@ func TestArbiterRecover(t *testing.T) {
 		}
 	}
 
-	run(0, "(--max-ttl plus clock drift)", "--check")
+	run(0, "(--max-ttl plus clock drift;", "--check")
 	run(0, "1031", append(known, "--name", "long", "--max-ttl", "5m", "--yes")...)
-	run(0, "5m3s (the TTL ceiling is 5m0s", "--name", "long", "--check")
+	run(0, "5m3s without new leases (the TTL ceiling is 5m0s", "--name", "long", "--check")
 
 	damaged := maps.Clone(rootOf(table))
 	damaged["Value"] = fake.Value{"S": strings.ReplaceAll(damaged["Value"]["S"], "1031", "1030")}

@@ -81,6 +81,9 @@ func TestJobsOutlastAnEmptyTable(t *testing.T) {
 			c.Violationf("got %v, want a degraded cluster that needs a recovery", v)
 		}
 		leader := c.Leader()
+		if c.transferLeadership(leader, "") == nil {
+			c.Violationf("leadership was transferred without the root register")
+		}
 		c.Pause(leader)
 		time.Sleep(3 * time.Second)
 		c.Resume(leader)
@@ -106,7 +109,6 @@ func TestEmptyTableRestoresNoStaleCheckpoint(t *testing.T) {
 		c.WaitMode(authority.Raft)
 		time.Sleep(leases.DefaultTTL)
 		backuptest.Backup{}.Restore(c.arbiter, "")
-		time.Sleep(authority.DefaultLease)
 		for _, when := range []string{"before", "after"} {
 			if got, err := c.get(2, true, 5*time.Second); err == nil && got.Complete {
 				c.Violationf("%s a recovery: got a complete read of %+v", when, got.View.Winner)

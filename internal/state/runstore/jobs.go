@@ -399,17 +399,16 @@ func (s *Store) loadJobs(ctx context.Context, prefix string) (map[string]*job, e
 		return nil, err
 	}
 	var shards [jobShards]jobShard
-	err := forEach(ctx, jobShards, func(ctx context.Context, i int) (err error) {
-		shards[i], err = s.loadShard(ctx, i)
+	err := forEach(ctx, jobShards+1, func(ctx context.Context, i int) (err error) {
+		if i < jobShards {
+			shards[i], err = s.loadShard(ctx, i)
+		} else if _, lost := s.cfg.LostIn(ctx); errors.Is(lost, arbiter.ErrDamaged) { // a wiped table has no jobs
+			err = unreachable(lost)
+		}
 		return err
 	})
 	if s.jobLists.Leave(); err != nil {
 		return nil, err
-	}
-	if slices.ContainsFunc(shards[:], func(shard jobShard) bool { return !shard.exists() }) { // unused, or wiped
-		if _, err := s.cfg.LostIn(ctx); errors.Is(err, arbiter.ErrDamaged) {
-			return nil, unreachable(err)
-		}
 	}
 	all := map[string]*job{}
 	for _, shard := range shards {

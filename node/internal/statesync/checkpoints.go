@@ -148,10 +148,7 @@ func (s checkpointBackend) Get(
 	defer stop()
 	read := func(done func(checkpoints.ReadResult)) func() { return s.checkpoints.Read(k, r.Seen, r.Complete, done) }
 	if m := s.watermarks(); m != nil && r.Complete {
-		loadCtx, cancel := optionalContext(ctx)
-		mark, _, _ := m.load(loadCtx, k) // mark shows a failure
-		cancel()
-		mark.Unavailable = mark.Unavailable || s.cfg.Membership.ArbiterLost() // it may be missing or too low
+		mark := s.loadForRead(ctx, m, k)
 		read = func(done func(checkpoints.ReadResult)) func() {
 			return s.checkpoints.ReadWithWatermark(k, r.Seen, mark, done)
 		}

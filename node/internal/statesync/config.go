@@ -52,7 +52,8 @@ type Membership interface {
 	// has no arbiter.
 	Arbiter() (store arbiter.Store, prefix string)
 	// ArbiterLost reports whether the arbiter may have lost registers, and no operator has accepted that yet.
-	ArbiterLost() bool
+	// It reads the root register, and a failure counts as a loss.
+	ArbiterLost(context.Context) bool
 }
 
 // TokenVerifier checks the fencing tokens of checkpoint writes.

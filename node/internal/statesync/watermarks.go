@@ -74,6 +74,17 @@ func (m *watermarks) load(
 	return checkpointsync.LoadedWatermark{Watermark: w}, reg.Version, nil
 }
 
+// loadForRead returns a key's watermark, which counts as unavailable if a loss may have removed or lowered it.
+func (s *Syncer) loadForRead(ctx context.Context, m *watermarks, k checkpoints.Key) checkpointsync.LoadedWatermark {
+	ctx, cancel := optionalContext(ctx)
+	defer cancel()
+	lost := make(chan bool, 1)
+	go func() { lost <- s.cfg.Membership.ArbiterLost(ctx) }() // a slow arbiter leaves no time for two round trips
+	mark, _, _ := m.load(ctx, k)                              // mark shows a failure
+	mark.Unavailable = <-lost || mark.Unavailable
+	return mark
+}
+
 // raise ensures that a key's watermark is at least that of the put.
 func (m *watermarks) raise(ctx context.Context, k checkpoints.Key, put *checkpointsync.PutSequence) error {
 	ctx = arbiterqueue.WithRequest(ctx)

@@ -47,8 +47,8 @@ If the table has no record of the cluster, stop all members and describe it with
 --last-epoch and the flags marked "no record". Never recover in a new table while
 the old one is only unreachable: when it returns, both grant the same leases.
 
-Run records may have been lost too, so run --once and --checkpoint-dir then start
-no job until you run coordd arbiter accept-lost-runs.`,
+Run records may have been lost too, so run --once starts no job and no checkpoint
+is restored until you run coordd arbiter accept-lost-runs.`,
 		Example: `  coordd arbiter recover --table coordd --region eu-central-1 --check
   coordd arbiter recover --max-ttl 30s
   coordd arbiter recover --last-epoch 7 --members n1,n2,n3,n4 --yes -o json`,
@@ -295,7 +295,8 @@ instead accepts the loss of that job's deleted, damaged or restored records.
 
 Scheduled times from before the loss still do not run, unless you clear them with
 coordd runs clear. Any other completed key whose record was lost runs again if it is
-started, so first stop any script that may retry one.`,
+started, so first stop any script that may retry one. After a recovery, also reconnect
+all sites first, or a checkpoint restore may miss the latest save.`,
 		Example: "  coordd arbiter accept-lost-runs --table coordd --region eu-central-1",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

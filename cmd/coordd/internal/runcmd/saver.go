@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -146,6 +147,11 @@ func (s *saver) open(
 	case err == nil || ctx.Err() != nil || !cli.Retryable(err) && !errors.Is(err, checkpoints.ErrStateLost):
 		return saved, err
 	case f.restore.Value != restoreAny && cli.Retryable(err):
+		brief, cancel := cli.WithTimeout(ctx, cli.AnyReadTimeout)
+		defer cancel()
+		if _, lost := c.RecentRuns(brief, s.job.name, runs.NoKey); errors.Is(lost, runs.ErrRecordsLost) {
+			return nil, errs.Errorf(errUnsavedElsewhere, "%v", lost) // that blocks the read, and has another remedy
+		}
 		return nil, errs.Advise(err, "bring those back, or use --restore any to accept possibly older state")
 	case f.restore.Value != restoreAny:
 		return nil, errs.Advise(err, "use --restore any to start from what is left, which may be nothing")
