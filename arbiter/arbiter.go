@@ -98,8 +98,8 @@ var (
 	// ErrNoStore means that the store's table or container does not exist. The error also matches
 	// ErrUnreachable or ErrUnknown.
 	ErrNoStore = errs.Errorf(nil, "the table or container does not exist; if the only store was lost, "+
-		"run coordd arbiter recover (with --create-table for --arbiter dynamodb); use add for a new or lost store among several, "+
-		"and coordd arbiter init only for a new arbiter")
+		"run coordd arbiter recover (with --create-table for --arbiter dynamodb); "+
+		"use add for a new or lost store among several, and coordd arbiter init only for a new arbiter")
 	// ErrNotRegister means that another program wrote the data under a key. The error also matches
 	// ErrUnreachable or ErrUnknown.
 	ErrNotRegister = errors.New("not a register")

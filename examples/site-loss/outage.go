@@ -22,10 +22,10 @@ func (n network) Listen(ctx context.Context, addr string) (net.Listener, error) 
 }
 
 func (n network) Dial(ctx context.Context, addr string) (net.Conn, error) {
-	return n.closeRootGone(transport.TCP().Dial(ctx, addr))
+	return n.closeInOutage(transport.TCP().Dial(ctx, addr))
 }
 
-func (n network) closeRootGone(conn net.Conn, err error) (net.Conn, error) {
+func (n network) closeInOutage(conn net.Conn, err error) (net.Conn, error) {
 	switch {
 	case err != nil:
 	case n.up.Err() != nil:
@@ -41,7 +41,7 @@ type listener struct {
 	network network
 }
 
-func (l listener) Accept() (net.Conn, error) { return l.network.closeRootGone(l.Listener.Accept()) }
+func (l listener) Accept() (net.Conn, error) { return l.network.closeInOutage(l.Listener.Accept()) }
 
 // store is an arbiter store that is unreachable once up ends.
 type store struct {

@@ -13,8 +13,8 @@ import (
 
 // Scripts for inherited windows (W11). See scripts_test.go.
 
-// electsRootGone cuts the given nodes off from the arbiter, and waits until n1 has won an election.
-func (s *Sim) electsRootGone(nodes ...int) []stage {
+// electsInOutage cuts the given nodes off from the arbiter, and waits until n1 has won an election.
+func (s *Sim) electsInOutage(nodes ...int) []stage {
 	return stages(
 		do("the arbiter fails", func() {
 			for _, i := range nodes {
@@ -41,7 +41,7 @@ func windowInherited(s *Sim) {
 	s.script(stages(
 		s.settled(0),
 		s.wait(s.lease),
-		s.electsRootGone(0, 1, 2),
+		s.electsInOutage(0, 1, 2),
 		do("a switches to n1", func() { s.connectOnly(a, 1) }),
 		s.within(s.lease, s.retryAcquire(a, x, s.lease)),
 		s.lasts(3*s.lease, "n1 serves", func() bool { return s.serving(1) }),
@@ -87,7 +87,7 @@ func inheritedCandidates(s *Sim) {
 			s.link(0, 3)
 		}),
 		when("n0 has sent the write", func() bool { return s.delayedWrites > 0 }),
-		s.electsRootGone(0, 1, 2),
+		s.electsInOutage(0, 1, 2),
 		do("n3 is isolated, n0 returns, and its write takes effect", func() {
 			s.reconnectAll()
 			s.isolate(3)
@@ -116,7 +116,7 @@ func inheritedVoters(s *Sim) {
 			v.changeDelayedUntil = forever
 		}),
 		s.wait(s.lease/10),
-		s.electsRootGone(0, 1, 2, 3),
+		s.electsInOutage(0, 1, 2, 3),
 		s.wait(s.lease),
 		s.cutsFirstSite(),
 		do("a switches to n1", func() { s.connectOnly(a, 1) }),
@@ -143,7 +143,7 @@ func inheritedCeiling(s *Sim) {
 			s.clients[c].attempts[z].relinquish(release)
 		}),
 		when("n0 has sent the write", func() bool { return s.delayedWrites > 0 }),
-		s.electsRootGone(0, 1, 2),
+		s.electsInOutage(0, 1, 2),
 		do("a switches to n1", func() { s.connectOnly(a, 1) }),
 		s.tries(a, x, s.longTTL(), s.lease),
 		s.crashes(0, 1),

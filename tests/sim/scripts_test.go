@@ -832,7 +832,7 @@ func transferProbe(s *Sim) {
 	s.script(stages(
 		s.settled(0),
 		s.crashes(0),
-		s.electsRootGone(1, 2),
+		s.electsInOutage(1, 2),
 		s.wait(3*s.lease),
 		do("n2 reaches the arbiter", func() { s.nodes[2].arbiterCut = 0 }),
 		stage{desc: "n2 serves", when: func() bool { return s.serving(2) }, timeout: 2 * s.lease, invariant: "live"},

@@ -177,7 +177,7 @@ func (o *recoverOptions) reportUnrecovered(cmd *cobra.Command) {
 	for _, name := range registers.Names(keys) {
 		if name != o.store.Name && !slices.Contains(keys, authority.RootKey(name)) {
 			fmt.Fprintf(cmd.ErrOrStderr(), "Warning: the cluster %q has lost its root register too. Unless its "+
-				"recovery is in progress, run\nthis command with --name %[1]s before any of its members restarts.\n", name)
+				"recovery is in progress, run\nthis command with --name %[1]s before a member of it restarts.\n", name)
 		}
 	}
 }
@@ -185,7 +185,8 @@ func (o *recoverOptions) reportUnrecovered(cmd *cobra.Command) {
 func (o *recoverOptions) confirm(cmd *cobra.Command) error {
 	fmt.Fprintln(cmd.ErrOrStderr(),
 		"Warning: if this arbiter replaces one that is only unreachable, a recovery creates two clusters.\n"+
-			"Both grant the same leases when the old one returns. Stop every member that uses it, even if it was deleted.")
+			"Both grant the same leases when the old one returns. Stop every member that uses it,\n"+
+			"even if it was deleted.")
 	if !o.yes && !cli.PromptFor(cmd.InOrStdin(), cmd.ErrOrStderr(),
 		"This interrupts service. Type the cluster's name ("+o.store.Name+") to continue: ", o.store.Name) {
 		return cli.Usagef("canceled: the name did not match; in a script, pass --yes")
