@@ -395,6 +395,9 @@ func viewJobs(all map[string]*job, now time.Time) (views []runs.Job) {
 func (s *Store) loadJobs(ctx context.Context, prefix string) (map[string]*job, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+	if _, err := s.cfg.Arbiter(); err != nil { // LostIn needs one
+		return nil, err
+	}
 	if err := s.enterList(ctx, s.jobLists, arbiterqueue.Normal); err != nil {
 		return nil, err
 	}
