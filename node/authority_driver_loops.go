@@ -145,7 +145,7 @@ func (a *authorityDriver) probeWrites() {
 	}
 }
 
-// watchLostRuns keeps a.runsBlocked current. It reads the arbiter only until a loss is accepted.
+// watchLostRuns keeps a.runsBlocked and a.lossAccepted current. It reads the arbiter only until a loss is accepted.
 func (a *authorityDriver) watchLostRuns() {
 	for ; a.ctx.Err() == nil; a.pause(a.lease() / 5) {
 		if root, _ := a.root(); root.RunsLost != a.lossAccepted.Load() {

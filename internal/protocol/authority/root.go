@@ -180,14 +180,13 @@ func (r *Root) shortWrites() arbiter.Version {
 	return r.ShortWrites
 }
 
-// nodes returns the sorted names of the candidates and members.
+// nodes returns the names of the candidates and members. A name may appear twice.
 func (r *Root) nodes() []string {
 	names := slices.Clone(r.Candidates)
 	for _, m := range r.Members {
 		names = append(names, m.Name)
 	}
-	slices.Sort(names)
-	return slices.Compact(names)
+	return names
 }
 
 // followsTakeover reports whether a takeover started the current epoch.
