@@ -25,8 +25,8 @@ func NoRetry() LeaseOption { return func(lo *leaseOptions) { lo.noRetry = true }
 // RunOnce is like Run, but skips f if key is recorded as completed for this lease name. Otherwise it
 // records the start, calls f, and records the result before it releases the lease. It returns the
 // key's run, and whether it called f. The cluster must have an arbiter, or it returns
-// leases.ErrInvalid. While the arbiter is unreachable, it waits and does not call f. After a recovery
-// of the arbiter, it may return runs.ErrRecordsLost.
+// leases.ErrInvalid. While the arbiter is unreachable, it waits and does not call f. While the job
+// needs an operator, it returns runs.ErrPaused.
 //
 // The key is completed only if f returns nil before its context ends. A crash between the work and
 // that record leads to another attempt, whose Run.Previous is runs.Interrupted. The work must
@@ -118,7 +118,7 @@ func (c *Client) StartRun(
 // It leaves a retry of an interrupted attempt unchanged, because that attempt may have done the work.
 func (c *Client) AbandonRun(ctx context.Context, l *Lease, key string, cause error) {
 	b, err := c.Runs()
-	if err != nil || cause == nil || isPermanent(cause, runs.ErrNotRetried, runs.ErrRecordsLost) {
+	if err != nil || cause == nil || isPermanent(cause, runs.ErrNotRetried, runs.ErrPaused) {
 		return
 	}
 	ctx, cancel := withTimeout(context.WithoutCancel(ctx), abandonTimeout)
@@ -144,10 +144,6 @@ func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result r
 	return withSlowRetry(ctx, c, fmt.Sprintf("record the result of key %q", run.Key),
 		func(ctx context.Context) (runs.Run, error) {
 			finished, err := b.Finish(ctx, l.holderOf(run.Key), run.Attempt, result)
-			if invalid, ok := errors.AsType[*leases.InvalidError](err); ok && invalid.Field == "exit_code" &&
-				!result.Failed && result.ExitCode == runs.ExitUnsaved { // an older member must still complete the key
-				finished, err = b.Finish(ctx, l.holderOf(run.Key), run.Attempt, runs.Result{})
-			}
 			// The start was accepted, so unless an argument is wrong, a member is misconfigured.
 			if _, argument := errors.AsType[*leases.InvalidError](err); errors.Is(err, leases.ErrInvalid) && !argument {
 				err = errs.Errorf(leases.ErrUnavailable, "%v", err)
@@ -156,17 +152,23 @@ func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result r
 		})
 }
 
-// RecentRuns returns a job's latest runs, those with unsaved state, and that of key, which may be runs.NoKey. The
-// latest start comes first. It retries until ctx ends.
-func (c *Client) RecentRuns(ctx context.Context, name, key string) ([]runs.Run, error) {
+// GetRun returns the record of a key, which is zero if there is none. Unless the key is completed, it fails with
+// runs.ErrPaused while the job is paused. It retries transient failures until ctx ends.
+func (c *Client) GetRun(ctx context.Context, name, key string) (run runs.Run, _ error) {
 	b, err := c.Runs()
-	if err != nil {
-		return nil, err
+	if err := cmp.Or(err, runs.ValidateKey(key)); err != nil {
+		return run, err
 	}
-	page, err := withSlowRetry(ctx, c, "list the recent runs", func(ctx context.Context) (runs.Page, error) {
-		return b.List(ctx, runs.ListRequest{Lease: name, Key: key, Limit: runs.MaxPage, Recent: true})
+	page, err := withSlowRetry(ctx, c, fmt.Sprintf("read key %q", key), func(ctx context.Context) (runs.Page, error) {
+		return b.List(ctx, runs.ListRequest{Lease: name, Key: key, Limit: 1})
 	})
-	return page.Runs, err
+	if len(page.Runs) > 0 {
+		run = page.Runs[0]
+	}
+	if err != nil || run.Outcome == runs.Completed {
+		return run, err
+	}
+	return run, page.Pause.Err()
 }
 
 func (l *Lease) holderOf(key string) runs.Holder {

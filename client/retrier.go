@@ -170,7 +170,7 @@ func retryCall[T any](ctx context.Context, t *retrier, call func(context.Context
 		limited, cancel := withTimeout(ctx, limit)
 		defer cancel()
 		result, err = call(limited)
-		return err == nil || isPermanent(err, leases.ErrExhausted, leases.ErrNotHeld, ErrGap, runs.ErrRecordsLost), err
+		return err == nil || isPermanent(err, leases.ErrExhausted, leases.ErrNotHeld, ErrGap, runs.ErrPaused), err
 	})
 	return result, err
 }

@@ -10,48 +10,58 @@ import (
 // RunScheduled calls RunOnce with the key of the scheduled time that is due now (see
 // runs.Job.Due), which runs.ScheduledTime(run.Key) returns. Call it at every site, at each
 // scheduled time or more often. It also records the schedule, so that missed times are reported, and
-// logs a warning if another scheduler has a different one. It returns leases.ErrExhausted if the list of
-// jobs is full.
+// logs any warnings about it. It returns leases.ErrExhausted if the list of jobs is full.
+//
+// Until a new job reaches its first time, it does not call f, and the run's outcome is runs.Missed. See
+// docs/reference/schedules.md.
 func (c *Client) RunScheduled(
 	ctx context.Context, name string, s *runs.Schedule, f func(context.Context, runs.Run) error, opts ...LeaseOption,
 ) (run runs.Run, ran bool, err error) {
-	key, job, err := c.DueKey(ctx, name, s, time.Now())
+	started := time.Now()
+	key, job, err := c.DueKey(ctx, name, s, started)
 	if err != nil {
 		return run, false, err
 	}
-	if job.Warning() != "" {
-		c.log.Warn("check the job's schedule", "lease", name, "err", job.Warning())
+	for _, warning := range job.Warnings {
+		c.log.Warn("check the job's schedule", "lease", name, "err", warning)
+	}
+	if key == "" {
+		return runs.MissedRun(s.Due(started)), false, nil
 	}
 	return c.RunOnce(ctx, name, key, f, opts...)
 }
 
 // DueKey is the first step of RunScheduled. It records the schedule, and returns the key that was due at
-// started (see runs.Job.Key). If this host's clock is ahead, it waits here, because waiting under the lease
+// started, or "" (see runs.Job.Key). If this host's clock is ahead, it waits here, because waiting under the lease
 // would block the other schedulers. It retries transient failures until ctx ends.
 func (c *Client) DueKey(
 	ctx context.Context, name string, s *runs.Schedule, started time.Time,
 ) (key string, _ runs.Job, _ error) {
-	job, err := c.setSchedule(ctx, name, s, func(job runs.Job) (err error) {
+	req := runs.ScheduleRequest{Lease: name, Schedule: s}
+	job, err := c.setSchedule(ctx, req, started, func(job runs.Job) (err error) {
 		key, err = job.Key(s, started, started.Add(time.Since(started))) // the clock may have been set since
 		return err
 	})
 	return key, job, err
 }
 
-// SetSchedule records a job's schedule, and returns the job. It retries transient failures until ctx ends.
-func (c *Client) SetSchedule(ctx context.Context, name string, s *runs.Schedule) (runs.Job, error) {
-	return c.setSchedule(ctx, name, s, func(runs.Job) error { return nil })
+// SetSchedule records a job's schedule for a scheduler that has waited for each of its times since started, and
+// returns the job. It retries transient failures until ctx ends.
+func (c *Client) SetSchedule(ctx context.Context, name string, s *runs.Schedule, started time.Time) (runs.Job, error) {
+	req := runs.ScheduleRequest{Lease: name, Schedule: s, Continuous: true}
+	return c.setSchedule(ctx, req, started, func(runs.Job) error { return nil })
 }
 
 func (c *Client) setSchedule(
-	ctx context.Context, name string, s *runs.Schedule, check func(runs.Job) error,
+	ctx context.Context, req runs.ScheduleRequest, started time.Time, check func(runs.Job) error,
 ) (runs.Job, error) {
 	b, err := c.Runs()
 	if err != nil {
 		return runs.Job{}, err
 	}
 	return withSlowRetry(ctx, c, "record the schedule", func(ctx context.Context) (runs.Job, error) {
-		job, err := b.SetSchedule(ctx, name, s)
+		req.Waited = time.Since(started)
+		job, err := b.SetSchedule(ctx, req)
 		if err == nil {
 			err = check(job)
 		}

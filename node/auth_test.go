@@ -192,7 +192,7 @@ var requirements = map[string]string{
 	"acquire": "Coordd.Acquire Coordd.Withdraw Coordd.Renew Coordd.Reclaim Coordd.Release Coordd.Transfer " +
 		"Checkpoints.PutCheckpoint Checkpoints.ResolveCheckpoint Runs.StartRun Runs.FinishRun Runs.ScheduleJob",
 	"publish": "Topics.Publish",
-	"break":   "Admin.Break Runs.ClearRun Runs.RemoveJob",
+	"break":   "Admin.Break Runs.ClearRun Runs.RemoveJob Runs.ResumeJob",
 	"admin": "Admin.Remove Admin.TransferLeadership Admin.Handover Admin.Takeover Admin.Adopt Admin.RaiseEpoch " +
 		"Admin.GossipKeys Drill.Describe Drill.Inject Drill.Restart Drill.Handover",
 }

@@ -38,14 +38,14 @@ type authorityDriver struct {
 
 	otherLoops []func() // of other parts, which run once the driver is enabled
 
-	wake         chan struct{} // capacity 1
-	probed       atomic.Int64  // time of the last successful probe before adoption
-	unreachable  atomic.Bool   // the last read of the root register failed
-	runsBlocked  atomic.Bool   // see AuthorityStatus.RunsBlocked
-	lossAccepted atomic.Uint32 // the epoch of the last recovery whose loss an operator has accepted
-	active       atomic.Bool   // see inUse
-	marked       atomic.Bool   // see markUsed
-	mayJoin      atomic.Bool   // see checkJoin
+	wake        chan struct{} // capacity 1
+	probed      atomic.Int64  // time of the last successful probe before adoption
+	unreachable atomic.Bool   // the last read of the root register failed
+	runsPaused  atomic.Bool   // see AuthorityStatus.RunsPaused
+	resumed     atomic.Uint32 // the epoch of the last recovery whose pause an operator has ended
+	active      atomic.Bool   // see inUse
+	marked      atomic.Bool   // see markUsed
+	mayJoin     atomic.Bool   // see checkJoin
 
 	shards atomic.Pointer[fallback.Replicator] // nil unless this node serves in fallback mode
 

@@ -52,7 +52,7 @@ func (a *authorityDriver) enable() bool {
 	a.loops.Go(a.createShards)
 	a.loops.Go(a.scanShards)
 	a.loops.Go(a.probeWrites)
-	a.loops.Go(a.watchLostRuns)
+	a.loops.Go(a.watchPause)
 	for _, loop := range a.otherLoops {
 		a.loops.Go(loop)
 	}
@@ -145,15 +145,15 @@ func (a *authorityDriver) probeWrites() {
 	}
 }
 
-// watchLostRuns keeps a.runsBlocked and a.lossAccepted current. It reads the arbiter only until a loss is accepted.
-func (a *authorityDriver) watchLostRuns() {
+// watchPause keeps a.runsPaused and a.resumed current. It reads the arbiter only during a pause.
+func (a *authorityDriver) watchPause() {
 	for ; a.ctx.Err() == nil; a.pause(a.lease() / 5) {
-		if root, _ := a.root(); root.RunsLost != a.lossAccepted.Load() {
+		if root, _ := a.root(); root.RunsLost != a.resumed.Load() {
 			ctx, cancel := a.callContext()
-			pending, err := runstore.LossPending(ctx, a.cfg.Arbiter, a.cfg.ArbiterName, root.RunsLost)
+			paused, err := runstore.Paused(ctx, a.cfg.Arbiter, a.cfg.ArbiterName, root.RunsLost)
 			if cancel(); err == nil {
-				if a.runsBlocked.Store(pending); !pending {
-					a.lossAccepted.Store(root.RunsLost)
+				if a.runsPaused.Store(paused); !paused {
+					a.resumed.Store(root.RunsLost)
 				}
 			}
 		}

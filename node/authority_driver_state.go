@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/fallback"
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
@@ -194,7 +195,7 @@ func (a *authorityDriver) notRaftError() error {
 
 func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthorityStatus {
 	s := &AuthorityStatus{
-		Name: a.cfg.ArbiterName, ShardUsage: shardUsage, RunsBlocked: a.runsBlocked.Load(),
+		Name: a.cfg.ArbiterName, ShardUsage: shardUsage, RunsPaused: a.runsPaused.Load(),
 		Err: cmp.Or(a.err(), a.store.Err()),
 	}
 	a.view(func(m *authority.Machine, now clock.Instant) {
@@ -265,15 +266,15 @@ func (a *authorityDriver) runArbiter() (arbiter.Store, error) {
 	return a.clientCalls.Limit(a.arbiter), nil
 }
 
-// runsLostIn reads the root register, because the cached one may be from a table that was just replaced.
-func (a *authorityDriver) runsLostIn(ctx context.Context) (uint32, error) {
+// lastRecovery reads the root register, because the cached one may be from a table that was just replaced.
+func (a *authorityDriver) lastRecovery(ctx context.Context) (runstore.Recovery, error) {
 	reg, err := a.clientCalls.Limit(a.store).Load(ctx, a.key)
 	if err != nil {
-		return 0, err
+		return runstore.Recovery{}, err
 	}
 	root, err := authority.DecodeRoot(reg.Data)
 	if known, _ := a.root(); err == nil && root.Cluster != known.Cluster {
 		err = authority.ErrForeign
 	}
-	return root.RunsLost, err
+	return runstore.Recovery{Epoch: root.RunsLost, AtMs: root.RecoveredAtMs}, err
 }

@@ -51,10 +51,10 @@ func (k *floorKeeper) afterCatchUp(loop func()) func() {
 	}
 }
 
-// runScope returns the floors of the run records.
-func (k *floorKeeper) runScope() floors.Scope {
+// cluster returns the ID in the root register.
+func (k *floorKeeper) cluster() leases.ID {
 	root, _ := k.driver.root()
-	return floors.Scope{Table: &k.table, Cluster: root.Cluster, Recovery: root.RunsLost}
+	return root.Cluster
 }
 
 // await waits until a node that has just started knows what it has missed.
@@ -154,7 +154,7 @@ func (k *floorKeeper) pull(address string, cursor *floorCursor) {
 	for more := 2 * floors.Limit / floorsBatch; err == nil && more > 0; more-- {
 		ctx, cancel := context.WithTimeout(k.ctx, k.cfg.ElectionTimeout)
 		resp, err := client.Floors(ctx, &peerv1.FloorsRequest{
-			Cluster: idBytes(k.runScope().Cluster), TableId: cursor.tableID, After: cursor.last,
+			Cluster: idBytes(k.cluster()), TableId: cursor.tableID, After: cursor.last,
 		})
 		if cancel(); err != nil {
 			return
@@ -170,7 +170,7 @@ func (k *floorKeeper) pull(address string, cursor *floorCursor) {
 // serve responds to another member's pull.
 func (k *floorKeeper) serve(req *peerv1.FloorsRequest) *peerv1.FloorsResponse {
 	// The identity comes first, because a member that refuses a restored root register has none.
-	if cluster, _ := parseID(req.GetCluster()); cluster != cmp.Or(k.local.identity().Cluster, k.runScope().Cluster) {
+	if cluster, _ := parseID(req.GetCluster()); cluster != cmp.Or(k.local.identity().Cluster, k.cluster()) {
 		return &peerv1.FloorsResponse{}
 	}
 	var after uint64

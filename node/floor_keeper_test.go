@@ -44,7 +44,7 @@ func TestOnlyMemberDetectsARestoreAfterItRestarts(t *testing.T) {
 			}
 			backuptest.Backup{}.Restore(table, "/runs/")
 			backuptest.Backup{}.Restore(table, "/jobs/")
-			want := runs.ErrRecordsLost
+			want := runs.ErrPaused
 			if path := filepath.Join(cfg.DataDir, "floors"); damaged { // a wrong floor would stop a healthy cluster
 				data, _ := os.ReadFile(path)
 				for i := 4 + 8; i < len(data); i += 24 {

@@ -7,7 +7,6 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/hedge"
 	"github.com/coordd/coordd/internal/mux"
-	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases"
@@ -211,10 +210,15 @@ func (p *parts) newRunStore(e *env) *runstore.Store {
 		}
 		return p.driver.runArbiter()
 	}
-	return runstore.New(runstore.Config{
+	recovery := func(ctx context.Context) (runstore.Recovery, error) {
+		if err := p.floors.await(ctx); err != nil { // the root's floor reveals a restored store
+			return runstore.Recovery{}, err
+		}
+		return p.driver.lastRecovery(ctx)
+	}
+	return runstore.New(e.ctx, runstore.Config{
 		Arbiter: registers, Cluster: e.cfg.ArbiterName, Leases: runLeases{p.router, p.lessors},
-		Retention: e.cfg.RunRetention, Now: p.timeOfDay.now, NameFlag: authority.NameFlag(e.cfg.ArbiterName),
-		LostIn: p.driver.runsLostIn, Floors: p.floors.runScope, AwaitFloors: p.floors.await, Rule: ruleOf,
+		Retention: e.cfg.RunRetention, Now: p.timeOfDay.now, Recovery: recovery, Rule: ruleOf,
 		Quota: func(ctx context.Context, lease string) *leases.Quota { return server.CallerOf(ctx).Quota(lease) },
 	})
 }

@@ -49,8 +49,8 @@ func (sm *syncMembership) ArbiterLost(ctx context.Context) bool {
 	if !sm.driver.inUse() {
 		return false
 	}
-	epoch, err := sm.driver.runsLostIn(ctx)
-	return err != nil || epoch != sm.driver.lossAccepted.Load()
+	recovery, err := sm.driver.lastRecovery(ctx)
+	return err != nil || recovery.Epoch != sm.driver.resumed.Load()
 }
 
 // Members returns the committed Raft configuration plus any other members in the root register.

@@ -36,7 +36,7 @@ func isFinalForRead(err error) bool { return errors.Is(err, leases.ErrInvalid) &
 // isFinalForWrite reports whether a write that failed with err must not be retried elsewhere.
 func isFinalForWrite(err error) bool {
 	return !errors.Is(err, leases.ErrUnknownOutcome) && (isFinalForRead(err) ||
-		errs.IsAny(err, checkpoints.ErrStale, peers.ErrUnconfirmed, runs.ErrRecordsLost, leases.ErrExhausted))
+		errs.IsAny(err, checkpoints.ErrStale, peers.ErrUnconfirmed, runs.ErrPaused, leases.ErrExhausted))
 }
 
 // callAnyNode tries the nodes in turn until one succeeds or returns a final error. It starts at the

@@ -39,8 +39,8 @@ var sentinels = map[string]error{
 	"ErrWrongCluster": leases.ErrWrongCluster,
 	"ErrInvalid":      leases.ErrInvalid, "ErrExhausted": leases.ErrExhausted, "ErrClosed": leases.ErrClosed,
 	"ErrMissed": leases.ErrMissed, "ErrGrace": leases.ErrGrace, "ErrUnauthenticated": leases.ErrUnauthenticated,
-	"ErrDenied":      leases.ErrDenied,
-	"ErrRecordsLost": runs.ErrRecordsLost, "ErrStale": checkpoints.ErrStale,
+	"ErrDenied": leases.ErrDenied,
+	"ErrPaused": runs.ErrPaused, "ErrStale": checkpoints.ErrStale,
 	"ErrIncomplete": checkpoints.ErrIncomplete, "ErrUnconfirmed": memberpeers.ErrUnconfirmed,
 	"ErrBehind": memberpeers.ErrBehind,
 }

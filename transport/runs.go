@@ -26,6 +26,11 @@ func isFinalForRun(err error) bool {
 	return isFinalForWrite(err) || errors.Is(err, leases.ErrNotHeld) || errors.Is(err, leases.ErrHeld)
 }
 
+// isFinalForOperator includes an unknown outcome, because a retry could undo a later run or pause.
+func isFinalForOperator(err error) bool {
+	return isFinalForRun(err) || errors.Is(err, leases.ErrUnknownOutcome)
+}
+
 // write lets one node use the whole deadline, because a change takes many calls to stores that may be slow.
 func (c runBackend) write(
 	ctx context.Context, final func(error) bool, call func(context.Context, coorddv1.RunsClient) error,
@@ -55,7 +60,7 @@ func (c runBackend) Finish(
 ) (r runs.Run, err error) {
 	req := &coorddv1.FinishRunRequest{
 		Lease: h.Name, Key: h.Key, Token: uint64(h.Token), Proof: h.Proof.String(),
-		Attempt: attempt, Failed: result.Failed, ExitCode: uint32(result.ExitCode), Checkpoint: result.Checkpoint,
+		Attempt: attempt, Failed: result.Failed, ExitCode: uint32(result.ExitCode), Pause: result.Pause,
 	}
 	err = c.write(ctx, isFinalForRun, func(ctx context.Context, api coorddv1.RunsClient) error {
 		resp, err := api.FinishRun(ctx, req)
@@ -70,16 +75,14 @@ func (c runBackend) List(ctx context.Context, r runs.ListRequest) (page runs.Pag
 	if err := r.Validate(); err != nil {
 		return page, err
 	}
-	req := &coorddv1.ListRunsRequest{
-		Lease: r.Lease, Key: r.Key, After: r.After, Limit: uint32(r.Limit), Recent: r.Recent,
-	}
-	long := r.Key == "" // the node reads hundreds of registers
-	final := func(err error) bool { return isFinalForRead(err) || errors.Is(err, runs.ErrRecordsLost) }
+	req := &coorddv1.ListRunsRequest{Lease: r.Lease, Key: r.Key, After: r.After, Limit: uint32(r.Limit)}
+	long := r.Key == "" // the node may read hundreds of registers
+	final := func(err error) bool { return isFinalForRead(err) || errors.Is(err, runs.ErrPaused) }
 	err = c.callAnyNode(ctx, anyNodeCall{timeout: completeReadTimeout, long: long, final: final, call: func(
 		ctx context.Context, l *link,
 	) error {
 		resp, err := coorddv1.NewRunsClient(l.cc).ListRuns(ctx, req)
-		page = runs.Page{Next: resp.GetNext()}
+		page = runs.Page{Next: resp.GetNext(), Pause: wire.FromPause(resp.GetPause())}
 		for _, run := range resp.GetRuns() {
 			page.Runs = append(page.Runs, wire.FromRun(run))
 		}
@@ -88,11 +91,9 @@ func (c runBackend) List(ctx context.Context, r runs.ListRequest) (page runs.Pag
 	return page, err
 }
 
-// Clear implements runs.Backend. It does not retry after an unknown outcome, because the key may have
-// run again by then.
+// Clear implements runs.Backend.
 func (c runBackend) Clear(ctx context.Context, lease, key string) (r runs.Run, err error) {
-	final := func(err error) bool { return isFinalForRun(err) || errors.Is(err, leases.ErrUnknownOutcome) }
-	err = c.write(ctx, final, func(ctx context.Context, api coorddv1.RunsClient) error {
+	err = c.write(ctx, isFinalForOperator, func(ctx context.Context, api coorddv1.RunsClient) error {
 		resp, err := api.ClearRun(ctx, &coorddv1.ClearRunRequest{Lease: lease, Key: key})
 		r = wire.FromRun(resp.GetRun())
 		return err
@@ -101,10 +102,12 @@ func (c runBackend) Clear(ctx context.Context, lease, key string) (r runs.Run, e
 }
 
 // SetSchedule implements runs.Backend.
-func (c runBackend) SetSchedule(ctx context.Context, lease string, s *runs.Schedule) (j runs.Job, err error) {
+func (c runBackend) SetSchedule(ctx context.Context, r runs.ScheduleRequest) (j runs.Job, err error) {
+	req := &coorddv1.ScheduleJobRequest{
+		Lease: r.Lease, Schedule: r.Schedule.String(), WaitedMs: r.Waited.Milliseconds(), Continuous: r.Continuous,
+	}
 	err = c.write(ctx, isFinalForWrite, func(ctx context.Context, api coorddv1.RunsClient) error {
-		resp, err := api.ScheduleJob(ctx,
-			&coorddv1.ScheduleJobRequest{Lease: lease, Schedule: s.String()})
+		resp, err := api.ScheduleJob(ctx, req)
 		if j = wire.FromJob(resp.GetJob()); resp.GetNowUnixMs() != 0 {
 			j.Now = time.UnixMilli(resp.NowUnixMs).UTC()
 		}
@@ -114,17 +117,18 @@ func (c runBackend) SetSchedule(ctx context.Context, lease string, s *runs.Sched
 }
 
 // Jobs implements runs.Backend.
-func (c runBackend) Jobs(ctx context.Context, prefix string) (jobs []runs.Job, err error) {
+func (c runBackend) Jobs(ctx context.Context, prefix string) (list runs.JobList, err error) {
 	err = c.callAnyNode(ctx,
 		anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
 			resp, err := coorddv1.NewRunsClient(l.cc).ListJobs(ctx, &coorddv1.ListJobsRequest{Prefix: prefix},
 				grpc.MaxCallRecvMsgSize(maxJobsBytes))
+			list.Pause = wire.FromPause(resp.GetPause())
 			for _, j := range resp.GetJobs() {
-				jobs = append(jobs, wire.FromJob(j))
+				list.Jobs = append(list.Jobs, wire.FromJob(j))
 			}
 			return wire.ReadError(err)
 		}})
-	return jobs, err
+	return list, err
 }
 
 // RemoveJob implements runs.Backend.
@@ -135,4 +139,14 @@ func (c runBackend) RemoveJob(ctx context.Context, lease string) (removed bool, 
 		return err
 	})
 	return removed, err
+}
+
+// Resume implements runs.Backend.
+func (c runBackend) Resume(ctx context.Context, lease string) (ended runs.Pause, err error) {
+	err = c.write(ctx, isFinalForOperator, func(ctx context.Context, api coorddv1.RunsClient) error {
+		resp, err := api.ResumeJob(ctx, &coorddv1.ResumeJobRequest{Lease: lease})
+		ended = wire.FromPause(resp.GetEnded())
+		return err
+	})
+	return ended, err
 }

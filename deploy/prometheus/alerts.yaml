@@ -83,13 +83,13 @@ groups:
           summary: A member cannot use one store of the arbiter.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddarbiterstorefailed
 
-      - alert: CoorddRunsBlocked
-        expr: max by (coordd_cluster) (coordd_runs_blocked) == 1
+      - alert: CoorddRunsPaused
+        expr: max by (coordd_cluster) (coordd_runs_paused) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: After a recovery, run --once and --checkpoint-dir start no job.
-          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddrunsblocked
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddrunspaused
 
       # The job alerts ignore a member with an old list of jobs while another has a current one.
       # A job is not overdue while it runs, so this rule looks back over 10 minutes without a success.

@@ -116,9 +116,9 @@ func (v view) verdict() *coorddv1.Verdict {
 		}
 		problems = append(problems, v.storeProblems()...)
 	}
-	if a.GetRunsBlocked() {
-		add("a recovery may have lost run records, so run --once starts no job and no checkpoint is restored",
-			"stop any retries of completed keys, then run coordd arbiter accept-lost-runs")
+	if a.GetRunsPaused() {
+		add("a recovery may have lost run records, so all runs and restores are paused",
+			"stop any retries of completed keys, then run coordd runs resume")
 	}
 	silent := func(m member) bool { return !m.Reachable && !m.partitioned && m.TlsError == "" }
 	orRemove := ""

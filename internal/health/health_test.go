@@ -198,7 +198,7 @@ func TestStoreProblems(t *testing.T) {
 		return c
 	}
 	blocked := cluster(twoClouds, threeStores)
-	blocked.Authority.RunsBlocked = true
+	blocked.Authority.RunsPaused = true
 	all := cluster(twoClouds, "table! blob pg")
 	for _, m := range all.Members {
 		m.FailedStores = []string{"table"}

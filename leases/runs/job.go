@@ -1,6 +1,7 @@
 package runs
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -22,48 +23,53 @@ const (
 type Job struct {
 	Lease    string `json:"lease"`
 	Schedule string `json:"schedule,omitempty"` // empty if its keys are not scheduled times
-	// Since is when that schedule takes effect. No earlier time is missed.
+	// Since is when that schedule takes effect. Only its later times are due.
 	Since time.Time `json:"since,omitzero"`
-	// OtherSchedule is a different schedule that was in use lately.
-	OtherSchedule string `json:"other_schedule,omitempty"`
-	// DueAtChange is the time that was due when the schedule last changed. It is zero if it never did.
+	// DueAtChange is the time that was due when the schedule last changed, or zero if there was none.
 	DueAtChange time.Time `json:"due_at_change,omitzero"`
 	NextDue     time.Time `json:"next_due,omitzero"`
 	LastSuccess time.Time `json:"last_success,omitzero"` // when a key was last completed
 	// Overdue is set if a scheduled time is late (see Schedule.LatestLate), and neither it nor a later one
 	// is running or completed.
 	Overdue bool `json:"overdue"`
-	// Recent has the latest runs and missed times, with the latest first. Only the latest attempt and a run with
-	// unsaved state have a label and host in their owner.
+	// Recent has the latest runs and missed times, with the latest first. It comes from a cache, so
+	// use Backend.List with a key to find out whether that has run.
 	Recent []Run `json:"recent"`
-	// Now is the cluster's time when SetSchedule began. It is zero if the member does not report it.
+	Pause  Pause `json:"pause,omitzero"`
+	// Warnings are about the schedule. A scheduler should show them to its operator.
+	Warnings []string `json:"warnings,omitempty"`
+	// Now is the cluster's time when SetSchedule began.
 	Now time.Time `json:"-"`
 }
 
-// Due returns the scheduled time that a start at now counts for, where s is the job's schedule. Until
-// a changed schedule reaches its first time, that is the last time of the old one. An edit therefore
-// does not repeat a run.
+// Due returns the scheduled time that a start at now counts for, where s is the job's schedule. Until s reaches its
+// first time, that is the last time of the old schedule, so an edit does not repeat a run. It is zero if there is
+// no such time.
 func (j Job) Due(s *Schedule, now time.Time) time.Time {
-	if due := s.Due(now); j.DueAtChange.IsZero() || due.After(j.DueAtChange) && due.After(j.Since) {
+	if due := s.Due(now); due.After(j.Since) {
 		return due
 	}
 	return j.DueAtChange
 }
 
-// Key returns the key that is due for a scheduler that was started at started, and whose clock shows now. It fails
-// like CheckDue, or with leases.ErrInvalid if that clock is so far behind that the key's record may have expired.
+// Key returns the key that is due for a scheduler that was started at started, and whose clock shows now. It is
+// empty if the job has not reached its first time. Key fails like CheckDue, or with leases.ErrInvalid if that clock
+// is so far behind that the key's record may have expired.
 func (j Job) Key(s *Schedule, started, now time.Time) (string, error) {
 	due := j.Due(s, started)
-	if j.Now.IsZero() {
-		return ScheduledKey(due), nil
-	}
 	if behind := j.Now.Sub(now); behind > MinRetention && !j.Due(s, started.Add(behind)).Equal(due) {
 		return "", errs.Errorf(leases.ErrInvalid,
 			"the scheduler's clock is %s the cluster's, so it would run the old key %q; correct the clock",
-			DescribeOffset(-behind), ScheduledKey(due))
+			DescribeOffset(-behind), ScheduledKey(s.Due(started)))
+	}
+	if due = cmp.Or(due, j.Due(s, j.Now)); due.IsZero() { // the first time may have come since
+		return "", nil
 	}
 	return ScheduledKey(due), CheckDue(due, j.Now)
 }
+
+// MissedRun returns the run of a scheduled time that has no attempt.
+func MissedRun(at time.Time) Run { return Run{Key: ScheduledKey(at), Outcome: Missed, StartedAt: at} }
 
 // CheckDue returns an error if a scheduled time is more than MaxSkew after the cluster's time, because the job would
 // be skipped when that time comes. The error matches leases.ErrUnavailable.
@@ -86,39 +92,27 @@ func DescribeOffset(ahead time.Duration) string {
 	return fmt.Sprint(ahead.Round(time.Second), " ahead of")
 }
 
-// Failing reports whether the latest attempt that has ended failed or was interrupted, or the latest success left its
-// state unsaved. A backfill that succeeds does not hide the failure of a later scheduled time.
+// Failing reports whether the latest attempt that has ended failed or was interrupted. A backfill that succeeds
+// does not hide the failure of a later scheduled time.
 func (j Job) Failing() bool { return j.Failure().Attempt > 0 }
 
 // Failure returns the run that makes j failing, or a zero Run.
 func (j Job) Failure() Run {
 	byTime, byToken := j.LastEnded()
-	switch last := LastCompleted(j.Recent); {
+	switch {
 	case byToken.Attempt > 0 && byToken.Outcome != Completed:
 		return byToken
 	case byTime.Attempt > 0 && byTime.Outcome != Completed && j.Schedule != "":
 		return byTime
-	case last.Unsaved():
-		return last
 	}
 	return Run{}
-}
-
-// LastCompleted returns the completed run with the highest token, or a zero Run.
-func LastCompleted(all []Run) (last Run) {
-	for _, r := range all {
-		if r.Outcome == Completed && r.Token > last.Token {
-			last = r
-		}
-	}
-	return last
 }
 
 // LastEnded returns the latest runs with an attempt that has ended: the first in Recent that is completed or
 // scheduled, and the one with the highest token. They differ after a backfill. Each is zero if there is none.
 func (j Job) LastEnded() (byTime, byToken Run) {
 	for _, r := range slices.Backward(j.Recent) {
-		if r.Outcome == Missed || r.Outcome == Started && r.Attempt <= 1 {
+		if r.Outcome == Missed || r.Outcome == Cleared || r.Outcome == Started && r.Previous == "" {
 			continue
 		}
 		if r.Outcome == Completed || !ScheduledTime(r.Key).IsZero() {
@@ -129,18 +123,4 @@ func (j Job) LastEnded() (byTime, byToken Run) {
 		}
 	}
 	return byTime, byToken
-}
-
-// Warning returns what a scheduler should tell its operator, or "".
-func (j Job) Warning() string {
-	if j.OtherSchedule != "" { // unsaved state also shows in the list of runs
-		return fmt.Sprintf("job %q has the schedule %q, but had %q until recently; "+
-			"give all of its schedulers the same one, or it may run at the times of both",
-			j.Lease, j.Schedule, j.OtherSchedule)
-	}
-	if r := LastCompleted(j.Recent); r.Unsaved() {
-		return fmt.Sprintf("job %q completed key %q without saving its final state, so it can continue only from "+
-			"the --checkpoint-dir of %v; see CoorddJobFailing in the runbook", j.Lease, r.Key, r.Owner)
-	}
-	return ""
 }

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -23,18 +24,33 @@ const (
 	MaxPage = 5000
 	// DefaultRetention is the least time for which a record is kept after its last change.
 	DefaultRetention = 90 * 24 * time.Hour
-	// ExitUnsaved is the exit code of a completed run whose final state was not saved. The key does not run again,
-	// but the job's next run may restore older state.
-	ExitUnsaved = 74
+	// MaxReason is the number of bytes that are kept of the reason for a pause.
+	MaxReason = 400
 )
 
 // ErrNotRetried means that an earlier attempt did not complete, and the caller does not allow a retry.
 var ErrNotRetried = errors.New("not retried")
 
-// ErrRecordsLost means that run records were deleted, or that the arbiter was recovered from a loss
-// that may include them. No affected key starts until an operator runs
-// coordd arbiter accept-lost-runs.
-var ErrRecordsLost = errors.New("run records may have been lost")
+// ErrPaused means that a job, or every job, needs an operator. No key starts until coordd runs resume.
+var ErrPaused = errors.New("paused")
+
+// Pause says why no key may start. The zero value means that keys may start.
+type Pause struct {
+	Lease  string    `json:"lease,omitempty"` // empty if a recovery of the arbiter has paused all jobs
+	Reason string    `json:"reason"`
+	Since  time.Time `json:"since,omitzero"`
+}
+
+// Err returns an error that describes p and matches ErrPaused, or nil if p is zero.
+func (p Pause) Err() error {
+	switch {
+	case p.Reason == "":
+		return nil
+	case p.Lease == "":
+		return errs.Errorf(ErrPaused, "all jobs are paused: %s; see coordd runs resume --help", p.Reason)
+	}
+	return errs.Errorf(ErrPaused, "job %q is paused: %s; see coordd runs resume --help", p.Lease, p.Reason)
+}
 
 // Outcome is the state of an attempt. The values are part of the stored format.
 type Outcome string
@@ -45,15 +61,17 @@ const (
 	Interrupted Outcome = "interrupted" // it lost its lease without a result; the work may have been done
 	Failed      Outcome = "failed"
 	Completed   Outcome = "completed"
-	Missed      Outcome = "missed" // a scheduled time that has no attempt; it is never stored
+	Cleared     Outcome = "cleared" // an operator has allowed the key to run again
+	Missed      Outcome = "missed"  // a scheduled time that has no attempt; it is never stored
 )
 
 // Result is how an attempt's work ended.
 type Result struct {
 	Failed   bool
-	ExitCode uint8 // of a failed command; otherwise 0 or ExitUnsaved
-	// Checkpoint names the checkpoint that was not saved, with ExitUnsaved. If it is empty, that may be any.
-	Checkpoint string
+	ExitCode uint8 // of a failed command; otherwise 0
+	// Pause, if set, pauses the job for this reason before the result is recorded. Use it if the next key must not
+	// start from the state that this one left.
+	Pause string
 }
 
 // Run is the latest attempt for a key. Its times are from the members' clocks. A missed run has only
@@ -66,20 +84,18 @@ type Run struct {
 	Attempt    uint32       `json:"attempt"`            // from 1; after a clear, one token does not reuse a number
 	Previous   Outcome      `json:"previous,omitempty"` // Failed or Interrupted for a retry
 	StartedAt  time.Time    `json:"started_at"`
-	FinishedAt time.Time    `json:"finished_at,omitzero"`
+	FinishedAt time.Time    `json:"finished_at,omitzero"` // or when it was cleared
 	ExitCode   uint8        `json:"exit_code,omitempty"`
-	Checkpoint string       `json:"checkpoint,omitempty"` // see Result
+	// Dropped is set for a missed time that a recent change of the schedule left out.
+	Dropped bool `json:"dropped,omitempty"`
 }
-
-// Unsaved reports whether r was completed without a save of its final state.
-func (r Run) Unsaved() bool { return r.Outcome == Completed && r.ExitCode == ExitUnsaved }
 
 // String describes r, as in `key "2026-12-25" was completed at ... by bill on host7 (token 7)`.
 func (r Run) String() string {
 	what, at := "was "+string(r.Outcome), r.FinishedAt
 	switch r.Outcome {
-	case Missed:
-		return fmt.Sprintf("key %q was missed", r.Key)
+	case Missed, Cleared:
+		return fmt.Sprintf("key %q %s", r.Key, what)
 	case Failed:
 		what = "failed"
 	case Started, Interrupted:
@@ -115,19 +131,14 @@ func ValidateKey(key string) error {
 	return nil
 }
 
-// NoKey is the key of a ListRequest for only the recent runs. With an empty key, it would read every record.
-const NoKey = "(none)"
-
 // ListRequest selects the runs of one job.
 type ListRequest struct {
 	Lease string
 	Key   string // if set, only this key
 	After string // Next of the previous page
-	Limit int    // 1 to MaxPage
-	// Recent adds the job's latest runs and those with unsaved state to that of Key, for a few more reads of the
-	// arbiter. After a rollback of the job's records, it fails with ErrRecordsLost unless Key is completed. Older
-	// members ignore it.
-	Recent bool
+	// Limit is from 1 to MaxPage. A first page of up to MaxRecent runs comes from a cache, which may lag after a
+	// crash. Any other page reads all of the job's records, which can take seconds.
+	Limit int
 }
 
 // Validate returns a *leases.InvalidError for the first invalid field.
@@ -145,6 +156,24 @@ func (r ListRequest) Validate() error {
 type Page struct {
 	Runs []Run  `json:"runs"`
 	Next string `json:"next,omitempty"` // empty on the last page
+	// Pause is that of all jobs, or else that of this one.
+	Pause Pause `json:"pause,omitzero"`
+}
+
+// JobList is a list of jobs, sorted by name.
+type JobList struct {
+	Jobs  []Job
+	Pause Pause // of all jobs
+}
+
+// ScheduleRequest gives a job its schedule. If that is new to the job, the other fields decide its first time.
+type ScheduleRequest struct {
+	Lease    string
+	Schedule *Schedule
+	// Waited is how long ago the caller was started, so that an outage does not cost it a time.
+	Waited time.Duration
+	// Continuous is set by a caller that waits for each time, such as coordd cron. Others run the time that is due.
+	Continuous bool
 }
 
 // Backend stores the records. It is safe for concurrent use. All calls fail with leases.ErrInvalid if
@@ -152,23 +181,25 @@ type Page struct {
 type Backend interface {
 	// Start records a new attempt, unless the key is completed, or noRetry is set and it has any earlier
 	// attempt. It returns the key's run and whether the caller may do the work. It is idempotent. It
-	// fails with leases.ErrNotHeld unless the token holds the lease, and with ErrRecordsLost.
+	// fails with leases.ErrNotHeld unless the token holds the lease, and with ErrPaused.
 	Start(ctx context.Context, h Holder, noRetry bool) (r Run, started bool, err error)
 	// Finish records the result of an attempt, even if the lease has ended. It is idempotent. It fails
-	// with leases.ErrNotHeld if a later attempt has started or the key was cleared. A later success
-	// replaces a result of ExitUnsaved.
+	// with leases.ErrNotHeld if a later attempt has started or the key was cleared.
 	Finish(ctx context.Context, h Holder, attempt uint32, result Result) (Run, error)
 	// List returns a page of a job's runs, including missed times unless it selects one key.
 	List(ctx context.Context, r ListRequest) (Page, error)
-	// Clear deletes and returns a key's record, so that the key can run again. It fails with
+	// Clear lets a key run again, and returns its record as it was before. It fails with
 	// leases.ErrInvalid if there is none, and with leases.ErrHeld while its attempt is running.
 	Clear(ctx context.Context, lease, key string) (Run, error)
 	// SetSchedule records a job's schedule, so that missed times are reported, and returns the job. A
 	// scheduler calls it before each run. It is idempotent.
-	SetSchedule(ctx context.Context, lease string, s *Schedule) (Job, error)
-	// Jobs returns the jobs whose names start with prefix, sorted by name.
-	Jobs(ctx context.Context, prefix string) ([]Job, error)
-	// RemoveJob removes a job from the list, until it runs again. Its completed keys stay completed. It
-	// reports whether the job was listed.
+	SetSchedule(ctx context.Context, r ScheduleRequest) (Job, error)
+	// Jobs returns the jobs whose names start with prefix.
+	Jobs(ctx context.Context, prefix string) (JobList, error)
+	// RemoveJob forgets a job's schedule, and removes it from the list until it runs again. Its completed keys
+	// stay completed. It reports whether the job was listed.
 	RemoveJob(ctx context.Context, lease string) (bool, error)
+	// Resume ends the pause of a job, or that of all jobs if lease is empty. It returns that pause, which is zero
+	// if there was none. With a lease, it fails with leases.ErrInvalid while all jobs are paused.
+	Resume(ctx context.Context, lease string) (Pause, error)
 }

@@ -17,8 +17,8 @@ const (
 	MaxSchedule = 256
 	// maxEarly is how long before a scheduled time a start may count for it.
 	maxEarly = 10 * time.Second
-	// maxLate is how long after a scheduled time it counts as missed.
-	maxLate = 10 * time.Minute
+	// MaxLate is how long after a scheduled time it counts as missed.
+	MaxLate = 10 * time.Minute
 	// searchYears covers the longest wait for February 29.
 	searchYears = 9
 	everyHour   = 1<<24 - 1
@@ -153,19 +153,10 @@ func (s *Schedule) Due(now time.Time) time.Time {
 // a later one is due.
 func (s *Schedule) LatestLate(now time.Time) time.Time {
 	latest := s.Latest(now)
-	if now.Sub(latest) < maxLate {
+	if now.Sub(latest) < MaxLate {
 		return s.Latest(latest.Add(-time.Second))
 	}
 	return latest
-}
-
-// Covers reports whether a run that started at start, without a schedule, did the work of the scheduled
-// time at. A run covers the latest time before its start. It also covers the next time, if that is nearer
-// and on the same day in the schedule's zone.
-func (s *Schedule) Covers(start, at time.Time) bool {
-	latest := s.Latest(start)
-	sameDay := start.In(s.zone).YearDay() == at.In(s.zone).YearDay()
-	return at.Equal(latest) || at.Equal(s.Next(start)) && sameDay && at.Sub(start) < start.Sub(latest)
 }
 
 // Equal reports whether both schedules have the same 400 times after now.

@@ -51,7 +51,7 @@ var components = []struct{ packages, mayImport patterns }{
 		apiTypes + "arbiter/check arbiter/internal/remote internal/hedge",
 	},
 	{"internal/hedge internal/state/arbiterqueue", "arbiter"},
-	{"internal/state/runstore", apiTypes + "internal/protocol/floors internal/state/arbiterqueue"},
+	{"internal/state/runstore", apiTypes + "internal/state/arbiterqueue"},
 	{
 		"arbiter/... vclock/... internal/protocol/holder internal/protocol/floors node/internal/gossip " +
 			"cmd/coordd/internal/locktable", apiTypes,
@@ -80,7 +80,7 @@ var components = []struct{ packages, mayImport patterns }{
 			"arbiter/replicated client node transport transport/api/... internal/protocol/authority",
 	},
 	{"cmd/... examples/...", apiTypes + engines + drills + `cmd/... client node fsm leases/table
-		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki internal/state/runstore`},
+		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki`},
 }
 
 // libraries lists the packages that may import each third-party library in non-test code.

@@ -56,7 +56,7 @@ var healthyMember = series{
 	`coordd_arbiter_store_reachable{store="a"}`:         "1x200",
 	`coordd_arbiter_store_reachable{store="b"}`:         "1x200",
 	`coordd_arbiter_errors_total{}`:                     "0x200",
-	`coordd_runs_blocked{}`:                             "0x200",
+	`coordd_runs_paused{}`:                              "0x200",
 	`coordd_fullest_shard_ratio{}`:                      "0.5x200",
 	`coordd_fullest_quota_ratio{}`:                      "0.5x200",
 	`coordd_ttl_ceiling_seconds{}`:                      "30x200",
@@ -151,7 +151,7 @@ func TestAlerts(t *testing.T) {
 			},
 		},
 		{fire: "ArbiterStoreFailed", one: series{`coordd_arbiter_store_reachable{store="b"}`: falls}},
-		{fire: "RunsBlocked", both: series{`coordd_runs_blocked{}`: "0x4 1x200"}},
+		{fire: "RunsPaused", both: series{`coordd_runs_paused{}`: "0x4 1x200"}},
 		{fire: "JobOverdue", both: series{jobOverdue: "0x17 1x200"}},
 		{name: "overdue job catches up", both: series{jobOverdue: "0x14 1x3 0x200", jobSuccess: "0x18 1140x200"}},
 		{

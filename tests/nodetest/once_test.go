@@ -123,14 +123,14 @@ func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
 			if lost == "/shard/0000" { // its record is intact
 				once("monday", false, nil)
 			} else {
-				once("monday", false, runs.ErrRecordsLost)
+				once("monday", false, runs.ErrPaused)
 			}
-			once("tuesday", false, runs.ErrRecordsLost)
+			once("tuesday", false, runs.ErrPaused)
 			wantStatus := func(blocked bool) {
 				t.Helper()
 				time.Sleep(authority.DefaultLease)
 				for i := range c.Size() {
-					if got := c.Node(i).Status().Authority.RunsBlocked; got != blocked {
+					if got := c.Node(i).Status().Authority.RunsPaused; got != blocked {
 						t.Errorf("%s lost: node %d reports blocked runs = %v", lost, i, got)
 					}
 				}

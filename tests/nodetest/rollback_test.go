@@ -46,8 +46,8 @@ func TestRestoredTableRepeatsNoKeyAfterEveryMemberRestarts(t *testing.T) {
 		for _, part := range []string{"/runs/", "/jobs/"} {
 			backup.Restore(c.arbiter, part)
 		}
-		if ran, err := once(); ran || !errors.Is(err, runs.ErrRecordsLost) {
-			t.Errorf("got %v, %v, want %v", ran, err, runs.ErrRecordsLost)
+		if ran, err := once(); ran || !errors.Is(err, runs.ErrPaused) {
+			t.Errorf("got %v, %v, want %v", ran, err, runs.ErrPaused)
 		}
 	})
 }

@@ -243,7 +243,7 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 			responseJSON: `{"cluster":{"cluster":"","node":"","version":"","leader":"","leader_address":"","serving":false,"state":"","term":"0","epoch":0,"revision":"0",` +
 				`"leases":"0","waiters":"0","election_timeout_ms":0,"members":[],"authority":{"mode":"fallback","epoch":2,"raft_epoch":1,"group":"","owner":"","owner_term":"0","sequence":"0",` +
 				`"takeover_candidates":["n1"],"ttl_ceiling_ms":0,"grace_done":false,"grace_remaining_ms":7,"pinned":false,"lease_ms":0,"max_clock_drift":0.01,"window_remaining_ms":0,"window_source":"","arbiter":null,"shards":null,` +
-				`"history":[{"epoch":2,"mode":"fallback","node":"n1","reason":"takeover","at_unix_ms":"1767225600000"}],"partitioned":[],"rebootstrap_wait":"","failback_wait":"","failback_next_step":"","runs_blocked":false,"name":""},"drills":false,"job_state":null,"renew_error":"","domains":[],"other_full_quotas":[],"feature_level":0},"lease":null,"verdict":null}`,
+				`"history":[{"epoch":2,"mode":"fallback","node":"n1","reason":"takeover","at_unix_ms":"1767225600000"}],"partitioned":[],"rebootstrap_wait":"","failback_wait":"","failback_next_step":"","runs_paused":false,"name":""},"drills":false,"job_state":null,"renew_error":"","domains":[],"other_full_quotas":[],"feature_level":0},"lease":null,"verdict":null}`,
 		},
 		{
 			name: "status of a lease", method: "GET", path: "/v1/status?name=a",
@@ -492,7 +492,7 @@ func TestOpenAPIListsEveryCall(t *testing.T) {
 		"/v1/checkpoints/watch": "get", "/v1/checkpoint/resolve": "post",
 		"/v1/publish": "post", "/v1/subscribe": "get", "/v1/topics": "get",
 		"/v1/run/start": "post", "/v1/run/finish": "post", "/v1/runs": "get", "/v1/run/clear": "post",
-		"/v1/job/schedule": "post", "/v1/jobs": "get", "/v1/job/remove": "post",
+		"/v1/job/schedule": "post", "/v1/jobs": "get", "/v1/job/remove": "post", "/v1/job/resume": "post",
 	}
 	if len(doc.Paths) != len(calls) || doc.Swagger != "2.0" {
 		t.Errorf("got the paths %v of OpenAPI %s, want %v", slices.Sorted(maps.Keys(doc.Paths)), doc.Swagger, calls)

@@ -37,7 +37,7 @@ var statuses = map[coorddv1.Code]int{
 	coorddv1.Code_CODE_RELEASED:          http.StatusGone,
 	coorddv1.Code_CODE_MISSED:            http.StatusGone,
 	coorddv1.Code_CODE_GRACE:             http.StatusServiceUnavailable,
-	coorddv1.Code_CODE_RECORDS_LOST:      http.StatusConflict,
+	coorddv1.Code_CODE_PAUSED:            http.StatusConflict,
 	coorddv1.Code_CODE_STALE:             http.StatusConflict,
 	coorddv1.Code_CODE_UNCONFIRMED:       http.StatusGatewayTimeout,
 	coorddv1.Code_CODE_INCOMPLETE:        http.StatusServiceUnavailable,

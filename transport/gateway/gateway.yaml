@@ -30,3 +30,4 @@ http:
     - {selector: coordd.v1.Runs.ScheduleJob, post: /v1/job/schedule, body: "*"}
     - {selector: coordd.v1.Runs.ListJobs, get: /v1/jobs}
     - {selector: coordd.v1.Runs.RemoveJob, post: /v1/job/remove, body: "*"}
+    - {selector: coordd.v1.Runs.ResumeJob, post: /v1/job/resume, body: "*"}

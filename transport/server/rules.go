@@ -23,7 +23,7 @@ func isPeerMethod(method string) bool { return strings.HasPrefix(method, "/coord
 
 func isAdminMethod(method string) bool {
 	return strings.HasPrefix(method, "/coordd.admin.") || method == coorddv1.Runs_ClearRun_FullMethodName ||
-		method == coorddv1.Runs_RemoveJob_FullMethodName ||
+		method == coorddv1.Runs_RemoveJob_FullMethodName || method == coorddv1.Runs_ResumeJob_FullMethodName ||
 		strings.HasPrefix(method, "/coordd.drill.") && method != drillv1.Drill_Describe_FullMethodName
 }
 
@@ -69,7 +69,7 @@ func (c call) authorize(req any) error {
 		return c.requireRead(r.(named).GetName())
 	case *coorddv1.GetCheckpointRequest, *coorddv1.ListRunsRequest:
 		return c.require(auth.Read, r.(ofLease).GetLease())
-	case *coorddv1.ClearRunRequest, *coorddv1.RemoveJobRequest:
+	case *coorddv1.ClearRunRequest, *coorddv1.RemoveJobRequest, *coorddv1.ResumeJobRequest:
 		if !c.authorizer.hasPolicy() { // no client is an admin then
 			return nil
 		}

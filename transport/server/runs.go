@@ -53,7 +53,7 @@ func (s *runService) FinishRun(ctx context.Context, r *coorddv1.FinishRunRequest
 			if r.ExitCode > math.MaxUint8 {
 				return &leases.InvalidError{Field: "exit_code", Value: fmt.Sprint(r.ExitCode), Want: "at most 255"}
 			}
-			result := runs.Result{Failed: r.Failed, ExitCode: uint8(r.ExitCode), Checkpoint: r.Checkpoint}
+			result := runs.Result{Failed: r.Failed, ExitCode: uint8(r.ExitCode), Pause: r.Pause}
 			run, err := s.backend.Finish(ctx, h, r.Attempt, result)
 			resp.Run = wire.ToRun(run)
 			return err
@@ -64,12 +64,12 @@ func (s *runService) ListRuns(ctx context.Context, r *coorddv1.ListRunsRequest) 
 	resp := &coorddv1.ListRunsResponse{}
 	return respond(resp, s.list(ctx, func(ctx context.Context) error {
 		page, err := s.backend.List(ctx, runs.ListRequest{
-			Lease: r.Lease, Key: r.Key, After: r.After, Limit: cmp.Or(int(r.Limit), defaultPage), Recent: r.Recent,
+			Lease: r.Lease, Key: r.Key, After: r.After, Limit: cmp.Or(int(r.Limit), runs.MaxRecent),
 		})
 		for _, run := range page.Runs {
 			resp.Runs = append(resp.Runs, wire.ToRun(run))
 		}
-		resp.Next = page.Next
+		resp.Next, resp.Pause = page.Next, wire.ToPause(page.Pause)
 		return err
 	}))
 }
@@ -92,21 +92,24 @@ func (s *runService) ScheduleJob(
 		if err != nil {
 			return err
 		}
-		if year := time.UnixMilli(r.AtUnixMs).Year(); r.AtUnixMs != 0 && (year < 2000 || year > 3000) {
-			return &leases.InvalidError{
-				Field: "at_unix_ms", Value: fmt.Sprint(r.AtUnixMs), Want: "the time in milliseconds since 1970",
-			}
+		at := time.UnixMilli(r.AtUnixMs)
+		if r.AtUnixMs != 0 && (at.Year() < 2000 || at.Year() > 3000) {
+			return leases.Invalidf("at_unix_ms", r.AtUnixMs, "the time in milliseconds since 1970")
 		}
-		job, err := s.backend.SetSchedule(ctx, r.Lease, schedule)
+		job, err := s.backend.SetSchedule(ctx, runs.ScheduleRequest{
+			Lease: r.Lease, Schedule: schedule, Continuous: r.Continuous,
+			Waited: time.Duration(r.WaitedMs) * time.Millisecond,
+		})
 		if err != nil {
 			return err
 		}
 		resp.Job, resp.NowUnixMs = wire.ToJob(job), wire.ToUnixMillis(job.Now)
 		if r.AtUnixMs == 0 {
-			resp.Key = runs.ScheduledKey(job.Due(schedule, job.Now))
-			return nil
+			at = job.Now
 		}
-		resp.Key, err = job.Key(schedule, time.UnixMilli(r.AtUnixMs), job.Now)
+		if resp.Key, err = job.Key(schedule, at, job.Now); resp.Key == "" {
+			resp.Skipped = wire.ToRun(runs.MissedRun(schedule.Due(at)))
+		}
 		return err
 	}))
 }
@@ -114,8 +117,9 @@ func (s *runService) ScheduleJob(
 func (s *runService) ListJobs(ctx context.Context, r *coorddv1.ListJobsRequest) (*coorddv1.ListJobsResponse, error) {
 	resp := &coorddv1.ListJobsResponse{}
 	return respond(resp, s.list(ctx, func(ctx context.Context) error {
-		jobs, err := s.backend.Jobs(ctx, r.Prefix)
-		for _, j := range jobs {
+		list, err := s.backend.Jobs(ctx, r.Prefix)
+		resp.Pause = wire.ToPause(list.Pause)
+		for _, j := range list.Jobs {
 			resp.Jobs = append(resp.Jobs, wire.ToJob(j))
 		}
 		return err
@@ -126,6 +130,15 @@ func (s *runService) RemoveJob(ctx context.Context, r *coorddv1.RemoveJobRequest
 	resp := &coorddv1.RemoveJobResponse{}
 	return respond(resp, s.write(ctx, func(ctx context.Context) (err error) {
 		resp.Removed, err = s.backend.RemoveJob(ctx, r.Lease)
+		return err
+	}))
+}
+
+func (s *runService) ResumeJob(ctx context.Context, r *coorddv1.ResumeJobRequest) (*coorddv1.ResumeJobResponse, error) {
+	resp := &coorddv1.ResumeJobResponse{}
+	return respond(resp, s.write(ctx, func(ctx context.Context) error {
+		ended, err := s.backend.Resume(ctx, r.Lease)
+		resp.Ended = wire.ToPause(ended)
 		return err
 	}))
 }

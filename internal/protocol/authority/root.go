@@ -61,6 +61,8 @@ type Root struct {
 
 	// RunsLost is the epoch of the last recovery, which may have lost run records, or 0 (O5).
 	RunsLost uint32 `json:"runs_lost,omitempty"`
+	// RecoveredAtMs is the time of that recovery by the operator's clock, in Unix milliseconds.
+	RecoveredAtMs int64 `json:"recovered_at_ms,omitempty"`
 
 	// Revision is the register version of the last change that the backup must include.
 	Revision arbiter.Version `json:"revision,omitempty"`

@@ -96,13 +96,10 @@ func (t *Table) Merge(data []byte) {
 type Scope struct {
 	Table   *Table
 	Cluster leases.ID
-	// Recovery is the epoch of the last recovery, for registers that a recovery does not rewrite. Their
-	// earlier floors no longer apply.
-	Recovery uint32
 }
 
 func (s Scope) id(key string) uint64 {
-	sum := sha256.Sum256(fmt.Appendf(nil, "%x %d %s", s.Cluster[:], s.Recovery, key))
+	sum := sha256.Sum256(fmt.Appendf(nil, "%x %s", s.Cluster[:], key))
 	return binary.BigEndian.Uint64(sum[:])
 }
 

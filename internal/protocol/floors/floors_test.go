@@ -17,7 +17,7 @@ func TestFloorsOnlyRiseAndBelongToTheirScope(t *testing.T) {
 	if got := s.Get("k"); got != 5 {
 		t.Errorf("got floor %d, want 5", got)
 	}
-	for _, other := range []Scope{{s.Table, leases.NewID(), 0}, {s.Table, s.Cluster, 1}, {}} {
+	for _, other := range []Scope{{s.Table, leases.NewID()}, {}} {
 		if got := other.Get("k"); got != 0 {
 			t.Errorf("%v: got floor %d of another scope", other, got)
 		}
@@ -65,7 +65,7 @@ func TestOldTableDoesNotDisplaceNewerFloors(t *testing.T) {
 }
 
 func TestEncodingIsFixed(t *testing.T) {
-	s := Scope{Table: new(Table), Cluster: leases.ID{1}, Recovery: 7}
+	s := Scope{Table: new(Table), Cluster: leases.ID{1}}
 	s.Raise("coordd/root", 1<<32+2)
 	const want = "2f7b8801f77f766200000001000000020000000000000001"
 	if data, _ := s.Table.Since(0, 1); fmt.Sprintf("%x", data) != want {

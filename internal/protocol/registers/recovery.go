@@ -39,7 +39,7 @@ type Recovery struct {
 // Recorded reports whether Plan found a record of the cluster.
 func (r *Recovery) Recorded() bool { return r.recorded }
 
-// Plan returns the new root register without changing anything. now is used only for the history.
+// Plan returns the new root register without changing anything. now is the time of the recovery.
 func (r *Recovery) Plan(ctx context.Context, now time.Time) (_ authority.Root, err error) {
 	if r.backup, err = orDamaged(r.Store.Load(ctx, backupKey(r.Name))); err != nil {
 		return r.next, err
@@ -73,7 +73,7 @@ func (r *Recovery) Plan(ctx context.Context, now time.Time) (_ authority.Root, e
 	}
 	r.next = last.Recovered(leases.NewID(), now)
 	r.next.Revision = arbiter.Version(r.next.Epoch) * generation
-	r.next.RunsLost = r.next.Epoch // a restored table may look intact (O5)
+	r.next.RunsLost, r.next.RecoveredAtMs = r.next.Epoch, now.UnixMilli() // a restored table may look intact (O5)
 	if !r.Rules.On(rules.RecoveryTakeover) {
 		r.next.Mode, r.next.Epoch = authority.Fallback, r.next.Epoch+1
 	}

@@ -343,10 +343,16 @@ const (
 
 	// Run records.
 
-	StartFence      // a run does not start if a higher token has started its key (O2)
-	FinishFence     // only the latest attempt records an outcome (O3)
-	FinishAfterLoss // a success is recorded although a loss of records has removed its start (O11)
-	MarkCleared     // the mark of a job lists its cleared attempts (O12)
+	StartFence    // a run does not start if a higher token has started its key (O2)
+	FinishFence   // only the latest attempt records an outcome (O3)
+	SkipCompleted // a completed key does not start again (O2)
+	PauseBlocks   // no key starts while its job is paused (O5)
+	ClearFence    // a cleared record keeps its token and number (O6)
+
+	// Schedules.
+
+	EditWaits       // a new schedule runs no time from before its scheduler started
+	EditKeepsPeriod // a new schedule leaves out a time whose period has had a run
 
 	// Saved directories.
 

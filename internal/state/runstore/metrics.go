@@ -23,12 +23,10 @@ var (
 	lastSuccess = jobDesc("last_success_timestamp_seconds", "When a key of the job was last completed, or 0.")
 	lastMissed  = jobDesc("last_missed_timestamp_seconds", "The latest missed time among the job's recent runs, or 0.")
 	overdue     = jobDesc("overdue", "1 if the job's latest scheduled time is late, and neither completed nor running.")
-	failing     = jobDesc(
-		"failing",
-		"1 if the job's latest attempt that has ended failed, was interrupted or left its state unsaved.",
-	)
-	running = jobDesc("running_seconds", "How long the job's current attempt has run, or 0.")
-	listed  = prometheus.NewDesc("coordd_jobs_current",
+	failing     = jobDesc("failing", "1 if the job's latest attempt that has ended failed or was interrupted.")
+	paused      = jobDesc("paused", "1 if the job starts no key until an operator resumes it.")
+	running     = jobDesc("running_seconds", "How long the job's current attempt has run, or 0.")
+	listed      = prometheus.NewDesc("coordd_jobs_current",
 		"0 if the job metrics are stale, because the list of jobs cannot be read.", nil, nil)
 )
 
@@ -37,7 +35,7 @@ type Collector struct {
 	store *Store
 
 	mu      sync.Mutex // guards the fields below; held during a read
-	jobs    map[string]*job
+	jobs    map[string]*summary
 	readAt  time.Time
 	current bool
 }
@@ -47,7 +45,7 @@ func (s *Store) Collector() *Collector { return &Collector{store: s} }
 
 // Describe implements prometheus.Collector.
 func (c *Collector) Describe(to chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{lastSuccess, lastMissed, overdue, failing, running, listed} {
+	for _, d := range []*prometheus.Desc{lastSuccess, lastMissed, overdue, failing, paused, running, listed} {
 		to <- d
 	}
 }
@@ -62,7 +60,7 @@ func (c *Collector) Collect(to chan<- prometheus.Metric) {
 	if now := c.store.cfg.Now(); now.Sub(c.readAt).Abs() >= collectInterval {
 		ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second) // well within a scrape's timeout
 		defer cancel()
-		jobs, err := c.store.loadJobs(ctx, "")
+		jobs, _, err := c.store.loadJobs(ctx, "")
 		if c.readAt, c.current = now, err == nil; c.current {
 			c.jobs = jobs
 		}
@@ -78,14 +76,16 @@ func (c *Collector) Collect(to chan<- prometheus.Metric) {
 		gauge(lastSuccess, float64(max(j.LastSuccess.Unix(), 0)), j.Lease)
 		gauge(overdue, is[j.Overdue], j.Lease)
 		gauge(failing, is[j.Failing()], j.Lease)
+		gauge(paused, is[j.Pause.Reason != ""], j.Lease)
 		gauge(lastMissed, float64(max(latestStart(j, runs.Missed).Unix(), 0)), j.Lease)
 		gauge(running, max(c.readAt.Sub(cmp.Or(latestStart(j, runs.Started), c.readAt)).Seconds(), 0), j.Lease)
 	}
 }
 
-// latestStart returns when the job's latest run with an outcome started, or the zero time.
+// latestStart returns when the job's latest run with an outcome started, or the zero time. It ignores dropped
+// times, so that an edit raises no alert.
 func latestStart(j runs.Job, outcome runs.Outcome) time.Time {
-	if i := slices.IndexFunc(j.Recent, func(r runs.Run) bool { return r.Outcome == outcome }); i >= 0 {
+	if i := slices.IndexFunc(j.Recent, func(r runs.Run) bool { return r.Outcome == outcome && !r.Dropped }); i >= 0 {
 		return j.Recent[i].StartedAt
 	}
 	return time.Time{}

@@ -1,5 +1,8 @@
 // Package runstore keeps run records in the arbiter. It implements section 10 of
 // docs/design/protocol.md.
+//
+// Each fact has one register. A bucket has the latest attempt of its keys, and alone decides whether one has run. A
+// job's register has its schedule and pause. The list of jobs is a cache of both, for display.
 package runstore
 
 import (
@@ -7,9 +10,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -17,16 +18,14 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
-	"github.com/coordd/coordd/internal/protocol/floors"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
-	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
 const (
-	// requestTimeout allows for the ten calls in a row of a first start. A client waits longer for one member.
+	// requestTimeout allows for the calls in a row of a first start. A client waits longer for one member.
 	requestTimeout = 10 * time.Second
 	callTimeout    = 4 * time.Second // for one or two calls
 	listTimeout    = 30 * time.Second
@@ -41,34 +40,29 @@ type Leases interface {
 	VerifyProof(leases.Ref, leases.Proof) error
 }
 
-// Config configures a Store. NameFlag, Rule, Quota, Floors and AwaitFloors are optional.
+// Config configures a Store. Rule, Quota and Rules are optional.
 type Config struct {
 	// Arbiter returns the registers, or the reason why there are none.
 	Arbiter   func() (arbiter.Store, error)
 	Cluster   string // the cluster's name in the arbiter
-	NameFlag  string // ends a suggested command, to select that cluster
 	Leases    Leases
 	Retention time.Duration
-	// LostIn returns the epoch of the last recovery that may have lost records, or 0. It must read the
-	// arbiter, and fail if that is lost and not yet recovered.
-	LostIn func(context.Context) (uint32, error)
-	Now    func() time.Time // for schedules, retention and display
-	// Floors returns the floors since the last recovery that the member knows of.
-	Floors func() floors.Scope
-	// AwaitFloors returns once those include the floors of the other members.
-	AwaitFloors func(context.Context) error
+	// Recovery returns the last recovery. It must read the arbiter, and fail if that is lost and not yet recovered.
+	Recovery func(context.Context) (Recovery, error)
+	Now      func() time.Time // for schedules, retention and display
 	// Rule identifies the policy rule of a request's caller.
 	Rule func(context.Context) string
 	// Quota returns the quota of a request's caller for a lease, or nil.
 	Quota func(ctx context.Context, lease string) *leases.Quota
+	Rules rules.Set
 }
 
 // Store implements runs.Backend.
 type Store struct {
 	cfg    Config
-	shards [jobShards]shardWriter
+	ctx    context.Context
+	queues [jobShards]shardQueue
 	seen   [jobShards]atomic.Pointer[[]string] // the scheduled jobs as of the last read or write
-	rules  rules.Set
 
 	// A list reads many registers at once, and holds them in memory.
 	runLists, jobLists *arbiterqueue.Queue
@@ -76,19 +70,16 @@ type Store struct {
 
 var _ runs.Backend = (*Store)(nil)
 
-// New returns a Store.
-func New(cfg Config) *Store {
-	if cfg.Floors == nil {
-		cfg.Floors = func() floors.Scope { return floors.Scope{} }
-	}
-	if cfg.AwaitFloors == nil {
-		cfg.AwaitFloors = func(context.Context) error { return nil }
+// New returns a Store. Its writes to the list of jobs may outlast their requests, and end with ctx.
+func New(ctx context.Context, cfg Config) *Store {
+	if cfg.Quota == nil {
+		cfg.Quota = func(context.Context, string) *leases.Quota { return nil }
 	}
 	if cfg.Rule == nil {
 		cfg.Rule = func(context.Context) string { return "" }
 	}
 	slots := func() int { return maxLists }
-	return &Store{cfg: cfg, runLists: arbiterqueue.NewQueue(slots), jobLists: arbiterqueue.NewQueue(slots)}
+	return &Store{cfg: cfg, ctx: ctx, runLists: arbiterqueue.NewQueue(slots), jobLists: arbiterqueue.NewQueue(slots)}
 }
 
 // beginRequest returns the context for a request that reads and writes a few registers in a row.
@@ -96,16 +87,10 @@ func beginRequest(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(arbiterqueue.WithRequest(ctx), requestTimeout)
 }
 
-// enterList waits for a place in q. It leaves half of ctx's time for the reads, or under overload every list would
-// time out halfway. After nil, the caller must call q.Leave.
-func (s *Store) enterList(ctx context.Context, q *arbiterqueue.Queue, rank arbiterqueue.Rank) error {
+// firstHalf returns a context with half of the time until ctx's deadline.
+func firstHalf(ctx context.Context) (context.Context, context.CancelFunc) {
 	end, _ := ctx.Deadline()
-	ctx, cancel := context.WithTimeout(ctx, time.Until(end)/2)
-	defer cancel()
-	if !q.Enter(ctx, s.cfg.Rule(ctx), rank) {
-		return errs.Errorf(leases.ErrUnavailable, "limit of %d reached: lists in progress; try again", maxLists)
-	}
-	return nil
+	return context.WithTimeout(ctx, time.Until(end)/2)
 }
 
 func (s *Store) verify(h runs.Holder) error {
@@ -145,78 +130,73 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, noRetry bool) (_ runs.
 	case lease.Broken:
 		return runs.Run{}, false, &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
 	}
-	var marked bool            // see listStart
-	var repairs sync.WaitGroup // they run beside the writes, because slow stores leave a start little time
-	defer repairs.Wait()
-	r, err := s.update(ctx, h.Name, h.Key, func(old runs.Run) (runs.Run, error) {
-		started = old.Outcome == runs.Started && old.Token == h.Token // this request is a retry
-		switch {
-		case started:
-			return old, s.recheckRollback(ctx, h)
-		case old.Outcome == runs.Completed:
-			return old, nil
-		case s.rules.On(rules.StartFence) && old.Token > h.Token: // O2
-			return old, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: old.Token}
-		case old.Attempt > 0 && noRetry:
-			return old, nil
-		}
-		recovered, err := s.checkLoss(ctx, h.Key) // after the read, which may have come from a new table
-		if err != nil {
-			return old, err
-		}
-		j, mark, err := s.loadJob(ctx, h.Name)
-		if err == nil {
-			err = s.checkRollback(ctx, h, mark)
-		}
-		if err != nil {
-			return old, err
-		}
-		if done, err := s.admit(ctx, h, &j, noRetry); err != nil || done.Attempt > 0 {
-			return done, err
-		}
-		if err := s.checkLostTime(ctx, h, old, mark.jobMark, recovered); err != nil {
-			return old, err
-		}
-		repairs.Go(func() { s.repairEarlier(ctx, h, &j, mark.jobMark) })
-		started, marked = true, mark.exists()
-		next := runs.Run{
-			Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(lease.Owner), Attempt: old.Attempt + 1,
-			Previous: ended(old).Outcome, StartedAt: s.now(),
-		}
-		if c := mark.cleared(h.Key); c.Token == uint64(h.Token) { // this holder may still repeat an earlier result
-			next.Attempt = max(next.Attempt, c.Attempt+1)
-		}
-		return next, nil
-	})
-	if !started {
+	var r runs.Run
+	var j job
+	for err = arbiter.ErrConflict; errors.Is(err, arbiter.ErrConflict); {
+		r, j, err = s.tryStart(ctx, h, lease.Owner, noRetry)
+	}
+	if err != nil {
+		return runs.Run{}, false, err
+	}
+	if started = r.Outcome == runs.Started && r.Token == h.Token; !started {
 		r = ended(r)
 	}
-	if err == nil && started {
-		if err := s.listStart(ctx, h.Name, r, marked); err != nil {
-			return r, false, unknownOutcome("the start is recorded, but the list of jobs is not updated yet", err)
-		}
-	} else if err == nil {
-		// A skipped start repairs an entry that is out of date, but need not wait for that.
-		ctx, cancel := context.WithTimeout(ctx, repairTimeout)
-		defer cancel()
-		_ = s.listStart(ctx, h.Name, r, r.Outcome != runs.Interrupted) // an attempt with a result was listed
-	}
-	return r, started && err == nil, err
+	_ = s.updateList(ctx, listChange{lease: h.Name, job: j, run: r})
+	return r, started, nil
 }
 
-// listStart adds a recorded start to the list, because a start under another key finds it only there (O7).
-// Unless the job is known to be marked, it marks it first (O8).
-func (s *Store) listStart(ctx context.Context, lease string, r runs.Run, marked bool) (err error) {
-	var first bool // the job has never run
-	if !marked {
-		if first, err = s.markStarted(ctx, lease); err != nil {
-			return err
+// tryStart returns the key's record after a start, and the job if it was read. It may return arbiter.ErrConflict.
+func (s *Store) tryStart(ctx context.Context, h runs.Holder, by leases.Owner, noRetry bool) (runs.Run, job, error) {
+	b, err := s.load(ctx, h.Name, bucketOf(h.Key))
+	old := b.get(h.Key)
+	switch {
+	case err != nil, old.Outcome == runs.Completed && s.cfg.Rules.On(rules.SkipCompleted): // O2
+		return old, job{}, err
+	case old.Token > h.Token && s.cfg.Rules.On(rules.StartFence):
+		return old, job{}, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: old.Token}
+	}
+	c, err := s.loadConditions(ctx, h.Name)                                // after the record, which may have come from a new table (O5)
+	if err != nil || old.Outcome == runs.Started && old.Token == h.Token { // this request is a retry
+		return old, c.job, err
+	}
+	next := s.nextAttempt(old, h, by)
+	if err := s.admit(c, h, old); err != nil || noRetry && next.Previous != "" {
+		return old, c.job, err
+	}
+	if !c.job.exists() { // a first schedule must know that the job has run
+		if err := s.saveJob(ctx, &c.job); err != nil {
+			return old, c.job, err
 		}
 	}
-	return s.summarize(ctx, lease, r, func(j *job, r runs.Run) {
-		j.Whole = j.Whole || first && len(j.Recent) == 0
-		j.add(r)
-	})
+	return next, c.job, s.save(ctx, b, next)
+}
+
+// nextAttempt returns the attempt that follows the record old.
+func (s *Store) nextAttempt(old runs.Run, h runs.Holder, by leases.Owner) runs.Run {
+	next := runs.Run{
+		Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(by), Attempt: old.Attempt + 1,
+		StartedAt: s.now(),
+	}
+	if outcome := ended(old).Outcome; outcome == runs.Failed || outcome == runs.Interrupted {
+		next.Previous = outcome
+	} else if old.Token != h.Token { // otherwise a delayed result could match the new attempt (O6)
+		next.Attempt = 1
+	}
+	return next
+}
+
+// admit returns why a key with the record old may not start, or nil.
+func (s *Store) admit(c conditions, h runs.Holder, old runs.Run) error {
+	switch {
+	case c.pause.Reason != "" && s.cfg.Rules.On(rules.PauseBlocks):
+		return c.pause.Err()
+	case c.needsClear(h.Key, old):
+		return errs.Errorf(leases.ErrInvalid, "run records were lost, so the time %s may already be completed; "+
+			"if it is not, run coordd runs clear %q %s", h.Key, h.Name, h.Key)
+	case old.Outcome != "" || strings.HasPrefix(h.Key, runs.ManualPrefix):
+		return nil
+	}
+	return c.job.checkKey(h.Name, h.Key, s.now())
 }
 
 // ended returns r as it is once its holder has lost the lease.
@@ -229,198 +209,103 @@ func ended(r runs.Run) runs.Run {
 
 func (s *Store) now() time.Time { return time.UnixMilli(s.cfg.Now().UnixMilli()).UTC() }
 
-// outcomeOf validates the result of an attempt.
-func outcomeOf(attempt uint32, result runs.Result) (runs.Outcome, error) {
-	switch n := len(result.Checkpoint); {
-	case attempt == 0:
-		return "", leases.Invalidf("attempt", 0, "the number that the start returned")
-	case result.Failed:
-		return runs.Failed, nil
-	case result.ExitCode != 0 && result.ExitCode != runs.ExitUnsaved:
-		return "", leases.Invalidf("exit_code", result.ExitCode, "0 or %d, unless the attempt failed", runs.ExitUnsaved)
-	case n > checkpoints.MaxName:
-		return "", leases.Invalidf("checkpoint", n, "at most %d bytes", checkpoints.MaxName)
-	}
-	return runs.Completed, nil
-}
-
 // Finish implements runs.Backend.
-func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, result runs.Result) (runs.Run, error) {
-	if err := s.verify(h); err != nil {
-		return runs.Run{}, err
-	}
-	outcome, err := outcomeOf(attempt, result)
-	if err != nil {
-		return runs.Run{}, err
+func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, result runs.Result) (r runs.Run, err error) {
+	switch err := s.verify(h); {
+	case err != nil:
+		return r, err
+	case attempt == 0:
+		return r, leases.Invalidf("attempt", 0, "the number that the start returned")
+	case result.ExitCode != 0 && !result.Failed:
+		return r, leases.Invalidf("exit_code", result.ExitCode, "0, unless the attempt failed")
 	}
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
-	r, err := s.update(ctx, h.Name, h.Key, func(r runs.Run) (_ runs.Run, err error) {
-		if !result.Failed && precedes(r, h, attempt) && s.rules.On(rules.FinishAfterLoss) {
-			if r, err = s.lostStart(ctx, h, attempt, r); err != nil {
-				return r, err
-			}
-		}
-		switch {
-		case r.Attempt == 0:
-			return r, fmt.Errorf("%w: key %q was cleared or never started",
-				&leases.NotHeldError{Name: h.Name, Token: h.Token}, h.Key)
-		case s.rules.On(rules.FinishFence) && (r.Token != h.Token || r.Attempt != attempt): // O3
-			return r, fmt.Errorf("%w: key %q is at attempt %d, with token %v",
-				&leases.NotHeldError{Name: h.Name, Token: h.Token}, h.Key, r.Attempt, r.Token)
-		case r.Outcome == runs.Started:
-			if r.Outcome, r.FinishedAt, r.ExitCode = outcome, s.now(), result.ExitCode; r.Unsaved() {
-				r.Checkpoint = result.Checkpoint
-			}
-		case r.Outcome != outcome:
-			return r, leases.Invalidf("outcome", string(outcome), "%s, which this attempt has already recorded",
-				string(r.Outcome))
-		case r.Unsaved() && result.ExitCode == 0: // the later time keeps a delayed summary from undoing this
-			r.ExitCode, r.Checkpoint, r.FinishedAt = 0, "", r.FinishedAt.Add(time.Millisecond)
-		}
-		return r, nil
-	})
-	if errors.Is(err, runs.ErrRecordsLost) { // the holder must retry until that loss is accepted
-		return r, errs.Errorf(leases.ErrUnavailable, "%v", err)
+	for err = arbiter.ErrConflict; errors.Is(err, arbiter.ErrConflict); {
+		r, err = s.tryFinish(ctx, h, attempt, result)
 	}
 	if err != nil {
-		return r, err
+		return runs.Run{}, err
 	}
-	// The caller retries for a while, because the list could otherwise report the job as overdue.
-	patient := s.now().Sub(r.FinishedAt).Abs() < listPatience
-	if !patient { // respond before the caller's try ends, or it would retry forever
-		ctx, cancel = context.WithTimeout(ctx, callTimeout)
-		defer cancel()
-	}
-	if err := s.summarize(ctx, h.Name, r, (*job).add); patient && errors.Is(err, leases.ErrUnavailable) {
-		return r, unknownOutcome("the result is recorded, but the list of jobs is not updated yet", err)
-	}
+	_ = s.updateList(ctx, listChange{lease: h.Name, run: r})
 	return r, nil
 }
 
-// List implements runs.Backend.
-func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page, err error) {
-	if err := req.Validate(); err != nil {
-		return page, err
+// tryFinish returns the key's record with the result. It may return arbiter.ErrConflict.
+func (s *Store) tryFinish(ctx context.Context, h runs.Holder, attempt uint32, result runs.Result) (runs.Run, error) {
+	b, err := s.load(ctx, h.Name, bucketOf(h.Key))
+	r, outcome, notHeld := b.get(h.Key), runs.Completed, &leases.NotHeldError{Name: h.Name, Token: h.Token}
+	if result.Failed {
+		outcome = runs.Failed
 	}
-	ctx, cancel := context.WithTimeout(ctx, listTimeout)
+	switch {
+	case err != nil:
+		return r, err
+	case r.Outcome == "" || r.Outcome == runs.Cleared:
+		return r, fmt.Errorf("%w: key %q was cleared or never started", notHeld, h.Key)
+	case (r.Token != h.Token || r.Attempt != attempt) && s.cfg.Rules.On(rules.FinishFence): // O3
+		return r, fmt.Errorf("%w: key %q is at attempt %d, with token %v", notHeld, h.Key, r.Attempt, r.Token)
+	case r.Outcome == outcome: // this request is a retry
+		return r, nil
+	case r.Outcome != runs.Started:
+		return r, leases.Invalidf("outcome", string(outcome), "%s, which this attempt has already recorded",
+			string(r.Outcome))
+	}
+	if result.Pause != "" { // first, or a crash could let the next key start (O5)
+		if _, err := s.pauseJob(ctx, h.Name, func(j *job) { j.setPause(result.Pause, s.now()) }); err != nil {
+			return r, err
+		}
+	}
+	r.Outcome, r.FinishedAt, r.ExitCode = outcome, s.now(), result.ExitCode
+	return r, s.save(ctx, b, r)
+}
+
+// Clear implements runs.Backend.
+func (s *Store) Clear(ctx context.Context, lease, key string) (old runs.Run, err error) {
+	if err := cmp.Or(leases.ValidateName(lease), runs.ValidateKey(key)); err != nil {
+		return old, err
+	}
+	ctx, cancel := beginRequest(ctx)
 	defer cancel()
-	if page.Runs, err = s.loadRuns(ctx, req); err != nil {
-		return runs.Page{}, err
+	var cleared runs.Run
+	for err = arbiter.ErrConflict; errors.Is(err, arbiter.ErrConflict); {
+		var b bucket
+		if b, err = s.load(ctx, lease, bucketOf(key)); err == nil {
+			old, err = s.checkClear(ctx, lease, key, b.get(key))
+		}
+		if err != nil {
+			break
+		}
+		cleared = old // its token and number reject delayed starts and results (O6)
+		cleared.Outcome, cleared.FinishedAt, cleared.ExitCode = runs.Cleared, s.now(), 0
+		if !s.cfg.Rules.On(rules.ClearFence) {
+			cleared.Token, cleared.Attempt = 0, 0
+		}
+		err = s.save(ctx, b, cleared)
 	}
-	page.Runs = slices.DeleteFunc(page.Runs, func(r runs.Run) bool { return req.After != "" && cursor(r) >= req.After })
-	slices.SortFunc(page.Runs, func(a, b runs.Run) int {
-		return cmp.Or(b.StartedAt.Compare(a.StartedAt), strings.Compare(b.Key, a.Key))
-	})
-	if len(page.Runs) > req.Limit {
-		page.Runs, page.Next = slices.Clone(page.Runs[:req.Limit]), cursor(page.Runs[req.Limit-1])
+	if err == nil {
+		_ = s.updateList(ctx, listChange{lease: lease, run: cleared, ifListed: true})
 	}
-	s.markInterrupted(ctx, req.Lease, page.Runs)
-	return page, nil
+	return old, err
 }
 
-// markInterrupted corrects the started runs that have lost their lease. It reads the latest ones again, because
-// they may have ended normally since the list read them.
-func (s *Store) markInterrupted(ctx context.Context, lease string, all []runs.Run) {
-	var started []*runs.Run
-	for i := range all {
-		if all[i].Outcome == runs.Started {
-			started = append(started, &all[i])
+// checkClear returns the run to clear for a key with the record r.
+func (s *Store) checkClear(ctx context.Context, lease, key string, r runs.Run) (runs.Run, error) {
+	switch r.Outcome {
+	case "":
+		if c, err := s.loadConditions(ctx, lease); err != nil || c.needsClear(key, r) {
+			return runs.MissedRun(runs.ScheduledTime(key)), err
 		}
-	}
-	if len(started) == 0 {
-		return
-	}
-	slices.SortFunc(started, func(a, b *runs.Run) int { return cmp.Compare(b.Token, a.Token) })
-	short, cancel := context.WithTimeout(ctx, time.Second) // the records are useful without a serving node
-	defer cancel()
-	state, err := s.state(short, lease)
-	if err != nil {
-		return
-	}
-	ctx, cancel = context.WithTimeout(ctx, callTimeout)
-	defer cancel()
-	_ = forEach(ctx, len(started), func(ctx context.Context, i int) error {
-		r := *started[i]
-		if state.HeldWith(r.Token) {
-			return nil
+		return r, errs.Errorf(leases.ErrInvalid,
+			"no run of %q is recorded for key %q; coordd runs list shows the keys", lease, key)
+	case runs.Started:
+		if state, err := s.state(ctx, lease); err != nil || !state.HeldWith(r.Token) {
+			return ended(r), err
 		}
-		var err error
-		if i < runs.MaxRecent {
-			r, err = s.reload(ctx, lease, r)
-		}
-		if err == nil {
-			*started[i] = ended(r)
-		}
-		return nil
-	})
-}
-
-// reload returns the record of r's attempt, or r if that is gone or cannot be read.
-func (s *Store) reload(ctx context.Context, lease string, r runs.Run) (runs.Run, error) {
-	b, err := s.load(ctx, lease, bucketOf(r.Key))
-	if recorded := b.get(r.Key); recorded.Token == r.Token {
-		r = recorded
+		return r, errs.Errorf(leases.ErrHeld, "%v: key %q is still running on %v; stop it first",
+			leases.ErrHeld, key, r.Owner)
 	}
-	return r, err
-}
-
-// loadRuns returns the runs that req selects, in any order and from all pages.
-func (s *Store) loadRuns(ctx context.Context, req runs.ListRequest) (found []runs.Run, err error) {
-	if req.Key != "" {
-		return s.loadKey(ctx, req)
-	}
-	if err := s.enterList(ctx, s.runLists, arbiterqueue.Normal); err != nil {
-		return nil, err
-	}
-	found, damage, err := s.loadAll(ctx, req.Lease)
-	s.runLists.Leave()
-	if err := cmp.Or(damage, err); err != nil {
-		return nil, err
-	}
-	return s.addMissed(ctx, req, found)
-}
-
-// loadKey is loadRuns for a request with a key.
-func (s *Store) loadKey(ctx context.Context, req runs.ListRequest) (found []runs.Run, err error) {
-	var own runs.Run
-	if req.Key != runs.NoKey || !req.Recent {
-		b, err := s.load(ctx, req.Lease, bucketOf(req.Key))
-		if own = b.get(req.Key); err != nil {
-			return nil, err
-		}
-	}
-	if req.Recent {
-		found, err = s.loadRecent(ctx, req, own.Outcome != runs.Completed)
-	}
-	found = slices.DeleteFunc(found, func(r runs.Run) bool { return r.Key == req.Key })
-	if own.Attempt > 0 {
-		found = append(found, own)
-	}
-	return found, err
-}
-
-// cursor returns a string that sorts as r does.
-func cursor(r runs.Run) string { return fmt.Sprintf("%015d/%s", r.StartedAt.UnixMilli(), r.Key) }
-
-// loadAll reads all of a job's records. It skips damaged buckets, and returns the error of one as damage. The caller
-// must have a place in runLists.
-func (s *Store) loadAll(ctx context.Context, lease string) (all []runs.Run, damage, err error) {
-	var found [buckets][]record
-	var damaged [buckets]error
-	err = forEach(ctx, buckets, func(ctx context.Context, i int) error {
-		b, err := s.load(ctx, lease, i)
-		if b.damaged {
-			damaged[i] = err
-			return nil
-		}
-		found[i] = b.Records
-		return err
-	})
-	for _, r := range slices.Concat(found[:]...) {
-		all = append(all, r.run())
-	}
-	return all, cmp.Or(damaged[:]...), err
+	return r, nil
 }
 
 // forEach calls f concurrently with each index below n. The first error cancels the other calls.

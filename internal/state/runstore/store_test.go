@@ -192,7 +192,7 @@ func TestNothingStartsWithoutReadableRecords(t *testing.T) {
 
 func TestLostBucketBlocksItsKeysUntilAccepted(t *testing.T) {
 	for data, want := range map[string]error{
-		"": runs.ErrRecordsLost, "junk": leases.ErrUnavailable, `{"format":2}`: leases.ErrUnavailable,
+		"": runs.ErrPaused, "junk": leases.ErrUnavailable, `{"format":2}`: leases.ErrUnavailable,
 	} {
 		f, ctx, later := newFixture(), t.Context(), strings.Contains(data, "format")
 		f.complete(t, "k")

@@ -39,7 +39,7 @@ var errorMappings = []errorMapping{
 	{checkpoints.ErrStale, coorddv1.Code_CODE_STALE, codes.FailedPrecondition},
 	{checkpoints.ErrIncomplete, coorddv1.Code_CODE_INCOMPLETE, codes.Unavailable},
 	{peers.ErrBehind, coorddv1.Code_CODE_BEHIND, codes.Unavailable},
-	{runs.ErrRecordsLost, coorddv1.Code_CODE_RECORDS_LOST, codes.FailedPrecondition},
+	{runs.ErrPaused, coorddv1.Code_CODE_PAUSED, codes.FailedPrecondition},
 	{leases.ErrGrace, coorddv1.Code_CODE_GRACE, codes.Unavailable},
 	{leases.ErrHeld, coorddv1.Code_CODE_HELD, codes.FailedPrecondition},
 	{leases.ErrNotHeld, coorddv1.Code_CODE_NOT_HELD, codes.NotFound},

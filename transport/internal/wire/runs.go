@@ -9,7 +9,7 @@ import (
 )
 
 // outcomes is indexed by coorddv1.RunOutcome.
-var outcomes = []runs.Outcome{"", runs.Started, runs.Interrupted, runs.Failed, runs.Completed, runs.Missed}
+var outcomes = []runs.Outcome{"", runs.Started, runs.Interrupted, runs.Failed, runs.Completed, runs.Missed, runs.Cleared}
 
 func ToRun(r runs.Run) *coorddv1.Run {
 	return &coorddv1.Run{
@@ -17,7 +17,7 @@ func ToRun(r runs.Run) *coorddv1.Run {
 		Outcome:         coorddv1.RunOutcome(slices.Index(outcomes, r.Outcome)),
 		Previous:        coorddv1.RunOutcome(slices.Index(outcomes, r.Previous)),
 		StartedAtUnixMs: ToUnixMillis(r.StartedAt), FinishedAtUnixMs: ToUnixMillis(r.FinishedAt),
-		Checkpoint: r.Checkpoint,
+		Dropped: r.Dropped,
 	}
 }
 
@@ -31,7 +31,7 @@ func FromRun(r *coorddv1.Run) runs.Run {
 	}
 	return runs.Run{
 		Key: r.GetKey(), Token: tokens.Token(r.GetToken()), Owner: fromOwner(r.GetOwner()), Attempt: r.GetAttempt(),
-		ExitCode: uint8(r.GetExitCode()), Checkpoint: r.GetCheckpoint(),
+		ExitCode: uint8(r.GetExitCode()), Dropped: r.GetDropped(),
 		Outcome: outcome(r.GetOutcome()), Previous: outcome(r.GetPrevious()),
 		StartedAt:  fromUnixMillis(r.GetStartedAtUnixMs()).UTC(),
 		FinishedAt: fromUnixMillis(r.GetFinishedAtUnixMs()).UTC(),
@@ -40,8 +40,8 @@ func FromRun(r *coorddv1.Run) runs.Run {
 
 func ToJob(j runs.Job) *coorddv1.Job {
 	job := &coorddv1.Job{
-		Lease: j.Lease, Schedule: j.Schedule, OtherSchedule: j.OtherSchedule, Overdue: j.Overdue,
-		Failing: j.Failing(), Warning: j.Warning(),
+		Lease: j.Lease, Schedule: j.Schedule, Pause: ToPause(j.Pause), Overdue: j.Overdue,
+		Failing: j.Failing(), Warnings: j.Warnings,
 		SinceUnixMs: ToUnixMillis(j.Since), NextDueUnixMs: ToUnixMillis(j.NextDue),
 		LastSuccessUnixMs: ToUnixMillis(j.LastSuccess),
 		DueAtChangeUnixMs: ToUnixMillis(j.DueAtChange),
@@ -54,13 +54,25 @@ func ToJob(j runs.Job) *coorddv1.Job {
 
 func FromJob(j *coorddv1.Job) runs.Job {
 	job := runs.Job{
-		Lease: j.GetLease(), Schedule: j.GetSchedule(), OtherSchedule: j.GetOtherSchedule(), Overdue: j.GetOverdue(),
+		Lease: j.GetLease(), Schedule: j.GetSchedule(), Pause: FromPause(j.GetPause()), Overdue: j.GetOverdue(),
 		Since: fromUnixMillis(j.GetSinceUnixMs()).UTC(), NextDue: fromUnixMillis(j.GetNextDueUnixMs()).UTC(),
 		LastSuccess: fromUnixMillis(j.GetLastSuccessUnixMs()).UTC(), Recent: []runs.Run{},
-		DueAtChange: fromUnixMillis(j.GetDueAtChangeUnixMs()).UTC(),
+		DueAtChange: fromUnixMillis(j.GetDueAtChangeUnixMs()).UTC(), Warnings: j.GetWarnings(),
 	}
 	for _, r := range j.GetRecent() {
 		job.Recent = append(job.Recent, FromRun(r))
 	}
 	return job
+}
+
+// ToPause returns nil for the zero Pause.
+func ToPause(p runs.Pause) *coorddv1.Pause {
+	if p.Reason == "" {
+		return nil
+	}
+	return &coorddv1.Pause{Lease: p.Lease, Reason: p.Reason, SinceUnixMs: ToUnixMillis(p.Since)}
+}
+
+func FromPause(p *coorddv1.Pause) runs.Pause {
+	return runs.Pause{Lease: p.GetLease(), Reason: p.GetReason(), Since: fromUnixMillis(p.GetSinceUnixMs()).UTC()}
 }

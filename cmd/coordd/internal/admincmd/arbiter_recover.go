@@ -17,9 +17,7 @@ import (
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
-	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/runs"
 )
 
 type recoverOptions struct {
@@ -47,8 +45,8 @@ If the table has no record of the cluster, stop all members and describe it with
 --last-epoch and the flags marked "no record". Never recover in a new table while
 the old one is only unreachable: when it returns, both grant the same leases.
 
-Run records may have been lost too, so run --once starts no job and no checkpoint
-is restored until you run coordd arbiter accept-lost-runs.`,
+Run records may have been lost too, so all runs and checkpoint restores are paused
+until you run coordd runs resume.`,
 		Example: `  coordd arbiter recover --table coordd --region eu-central-1 --check
   coordd arbiter recover --max-ttl 30s
   coordd arbiter recover --last-epoch 7 --members n1,n2,n3,n4 --yes -o json`,
@@ -280,80 +278,5 @@ func (v recoveryView) WriteText(w io.Writer) {
 		"new epoch", fmt.Sprint(v.NewEpoch),
 		"takeover candidates", strings.Join(v.Candidates, ", "),
 		"grace period", fmt.Sprintf("%v without new leases (%s)", time.Duration(v.GraceMS)*time.Millisecond, basis),
-		"run records", "may be lost; run --once and checkpoint restores need coordd arbiter accept-lost-runs first")
-}
-
-func newArbiterAcceptLostRuns() *cobra.Command {
-	var (
-		flags cli.ArbiterFlags
-		out   cli.Output
-	)
-	cmd := &cobra.Command{
-		Use:   "accept-lost-runs [LEASE]",
-		Short: "Let run --once start keys again after a loss of records",
-		Long: `Accepts that coordd arbiter recover may have lost run records. With LEASE, it
-instead accepts the loss of that job's deleted, damaged or restored records.
-
-Scheduled times from before the loss still do not run, unless you clear them with
-coordd runs clear. Any other completed key whose record was lost runs again if it is
-started, so first stop any script that may retry one. After a recovery, also reconnect
-all sites first, or a checkpoint restore may miss the latest save.`,
-		Example: "  coordd arbiter accept-lost-runs --table coordd --region eu-central-1",
-		Args:    cobra.MaximumNArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			store, err := flags.Open(cmd.Context(), nil)
-			if err != nil {
-				return err
-			}
-			defer cli.CloseStore(store)
-			ctx, cancel := context.WithTimeout(cmd.Context(), 30*time.Second)
-			defer cancel()
-			reg, err := store.Load(ctx, authority.RootKey(flags.Name))
-			if err != nil {
-				return err
-			}
-			root, err := authority.DecodeRoot(reg.Data)
-			if err != nil {
-				known, _ := arbiter.KnownNames(ctx, store)
-				return cli.Exit(cli.ExitBadData, fmt.Errorf("cluster %q has no valid root register: "+
-					"run coordd arbiter recover first, or check --name (the arbiter knows %q)", flags.Name, known))
-			}
-			var accepted bool
-			cutoff := time.Now()
-			if len(args) == 0 {
-				if i := slices.IndexFunc(root.History, func(t authority.Transition) bool {
-					return t.Epoch == root.RunsLost
-				}); i >= 0 {
-					cutoff = root.History[i].At // no key has started since the recovery
-				}
-				accepted, err = runstore.AcceptLoss(ctx, store, flags.Name, root.RunsLost, cutoff)
-			} else if pending, _ := runstore.LossPending(ctx, store, flags.Name, root.RunsLost); pending {
-				return cli.Usagef("a recovery has blocked the keys of all jobs: run this command without a lease name")
-			} else {
-				accepted, err = runstore.AcceptJobLoss(ctx, store, flags.Name, args[0], cutoff)
-			}
-			if err != nil {
-				return cli.Exit(cli.ExitUnavailable, errs.Errorf(err, "%v; run this command again", err))
-			}
-			return out.Print(cmd.OutOrStdout(), acceptedView{accepted, runs.ScheduledKey(cutoff)})
-		},
-	}
-	flags.RegisterBare(cmd.Flags())
-	flags.RegisterBareName(cmd.Flags())
-	cmd.Flags().BoolP("yes", "y", false, "accepted as for recover; this command asks nothing")
-	return out.Register(cmd)
-}
-
-type acceptedView struct {
-	Accepted bool `json:"accepted"`
-	cutoff   string
-}
-
-func (v acceptedView) WriteText(w io.Writer) {
-	if v.Accepted {
-		fmt.Fprintf(w, "accepted: keys without a completed record can run again; "+
-			"a scheduled time up to %s first needs coordd runs clear\n", v.cutoff)
-	} else {
-		fmt.Fprintln(w, "nothing to accept: found no such loss")
-	}
+		"run records", "may be lost; runs and checkpoint restores are paused until coordd runs resume")
 }

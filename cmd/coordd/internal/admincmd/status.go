@@ -83,11 +83,11 @@ NAME, it acts as coordd lease get.`,
 func describeJobs(ctx context.Context, records runs.Backend) string {
 	ctx, cancel := cli.WithRequestTimeout(ctx)
 	defer cancel()
-	jobs, err := records.Jobs(ctx, "")
+	list, err := records.Jobs(ctx, "")
 	if err != nil && !errs.IsAny(err, leases.ErrDenied, leases.ErrInvalid) {
 		return "unknown, because the list is slow or cannot be read; run coordd runs list"
 	}
-	overdue, failing := 0, 0
+	jobs, overdue, failing, paused := list.Jobs, 0, 0, 0
 	for _, j := range jobs {
 		if j.Overdue {
 			overdue++
@@ -95,14 +95,18 @@ func describeJobs(ctx context.Context, records runs.Backend) string {
 		if j.Failing() {
 			failing++
 		}
+		if j.Pause.Reason != "" || list.Pause.Reason != "" {
+			paused++
+		}
 	}
 	switch {
 	case len(jobs) == 0:
 		return ""
-	case overdue+failing == 0:
+	case overdue+failing+paused == 0:
 		return fmt.Sprintf("%d, none overdue or failing", len(jobs))
 	}
-	return fmt.Sprintf("%d, %d OVERDUE, %d FAILING; run coordd runs list", len(jobs), overdue, failing)
+	return fmt.Sprintf("%d, %d OVERDUE, %d FAILING, %d PAUSED; run coordd runs list",
+		len(jobs), overdue, failing, paused)
 }
 
 // statusView is the output of coordd status.

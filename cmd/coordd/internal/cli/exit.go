@@ -21,7 +21,7 @@ const (
 	ExitUsage         = 64  // invalid flag, argument, environment variable or configuration file
 	ExitBadData       = 65  // unreadable register or lock table
 	ExitNeverIssued   = 65  // the cluster never issued the token
-	ExitStateLost     = 65  // a checkpoint or run record was saved, but may have been lost
+	ExitStateLost     = 65  // a checkpoint may have been lost, or the job is paused
 	ExitMissed        = 66  // the requested changes, checkpoint or register do not exist
 	ExitUnavailable   = 69  // no serving node was reached, or a limit was hit
 	ExitInternal      = 70  // internal error or stalled disk
@@ -44,7 +44,7 @@ const exitCodesHelp = `Exit codes:
          fence check: the token was never issued for the lease
          import: not a lock table, or a token is too large
          run, checkpoint get: saved state may have been lost
-         run --once: run records may have been lost
+         run: the job is paused
      66  lease watch: changes were missed
          checkpoint get: checkpoint not found
          arbiter show: root register not found
@@ -119,7 +119,7 @@ func ExitCode(err error) int {
 		return ExitUsage
 	case errors.Is(err, leases.ErrHeld):
 		return ExitHeld
-	case errs.IsAny(err, checkpoints.ErrStateLost, runs.ErrRecordsLost):
+	case errs.IsAny(err, checkpoints.ErrStateLost, runs.ErrPaused):
 		return ExitStateLost
 	case errors.Is(err, leases.ErrMissed):
 		return ExitMissed

@@ -77,76 +77,143 @@ type scheduler struct {
 	job
 	plan    plan
 	staleAt clock.Instant // when the plan's choice of the key is too old to act on
-	blocked bool          // the last result of the check in refusesAllKeys
+
+	started   time.Time
+	listed    runs.Job  // the cluster's last response
+	listedAt  time.Time // when that arrived
+	announced time.Time // the last time that was reported as the next
+	warned    []string  // the last warnings
 }
 
 // loop follows the plan until a signal or a permanent error.
 func (s *scheduler) loop(ctx context.Context, c *client.Client) error {
-	start := clock.System().Now()
+	s.started = time.Now()
 	if err := s.connectEarly(ctx, c, cli.ProbeInterval); err != nil && !s.stopping {
 		return err
 	}
-	var announced time.Time
-	for lastWarning := ""; !s.stopping; {
-		warn := func(warning string) {
-			if warning != "" && warning != lastWarning {
-				s.warnf("%s", warning)
+	for !s.stopping {
+		due, key, err := s.awaitDue(ctx, c)
+		switch accepted := !s.listedAt.IsZero(); {
+		case s.stopping:
+		case errors.Is(err, runs.ErrPaused), errors.Is(err, leases.ErrDenied) && accepted:
+			s.warnOnce(cli.OneLine(err) + "; retrying")
+			s.sleepUntil(time.Now().Add(operatorInterval))
+		case err != nil:
+			return err
+		case !due.IsZero():
+			if err := s.runDue(ctx, c, due, key); err != nil {
+				return err
 			}
-			lastWarning = warning
-		}
-		var listed runs.Job
-		err := s.callBeforeStart(ctx, func(ctx context.Context) (err error) {
-			listed, err = c.SetSchedule(ctx, s.name, s.schedule.Schedule)
-			return err
-		})
-		if err == nil { // a cluster that fills up later would refuse the first run as a new client
-			err = s.connectEarly(ctx, c, s.conn.Timeout)
-		}
-		if s.stopping {
-			break
-		} else if errors.Is(err, leases.ErrDenied) && !announced.IsZero() { // the policy has allowed this job
-			warn(cli.OneLine(err) + "; retrying")
-			s.sleepUntil(time.Now().Add(deniedInterval))
-			continue
-		} else if err != nil {
-			return err
-		}
-		now := time.Now()
-		warn(cmp.Or(listed.Warning(), clockWarning(listed, now)))
-		s.plan.observe(listed, now, clock.System().Now().Sub(start))
-		due, at := s.plan.next(now)
-		if !due.Equal(announced) {
-			announced = due
-			s.infof("cron %s: next is key %q, in %v",
-				s.name, runs.ScheduledKey(due), max(at.Sub(now), 0).Round(time.Second))
-		}
-		if retryAt := now.Add(connectInterval); !s.connected && at.After(retryAt) {
-			s.sleepUntil(retryAt)
-		} else if at.After(now) {
-			s.sleepUntil(at)
-		} else if err := s.runDue(ctx, c, due, listed.Due(s.schedule.Schedule, due)); err != nil {
-			return err
 		}
 	}
 	s.infof("cron %s: stopped by a signal", s.name)
 	return s.routineExit(0, nil)
 }
 
-// clockWarning returns a warning if this host's clock, which shows now, differs from the cluster's.
-func clockWarning(listed runs.Job, now time.Time) string {
-	ahead := now.Sub(listed.Now)
-	if listed.Now.IsZero() || ahead.Abs() <= runs.MaxSkew {
-		return ""
+// awaitDue returns the time to run now and the time of its key, which differs after a change of the schedule. If
+// there is none, it waits until there may be one, and returns zero.
+func (s *scheduler) awaitDue(ctx context.Context, c *client.Client) (_, key time.Time, _ error) {
+	if err := s.refresh(ctx, c); err != nil {
+		return time.Time{}, key, err
 	}
-	return fmt.Sprintf("this host's clock is about %s the cluster's, and a time starts only when both reach it; "+
-		"check the clocks", runs.DescribeOffset(ahead.Round(time.Minute)))
+	now := time.Now()
+	due, at := s.plan.next(now)
+	key = s.listed.Due(s.plan.schedule, due)
+	if at = latest(at, key); at.After(now) {
+		s.announce(due, now)
+		if retryAt := now.Add(connectInterval); !s.connected && at.After(retryAt) {
+			at = retryAt
+		}
+		s.sleepUntil(at)
+		return time.Time{}, key, nil
+	}
+	var done runs.Run
+	err := s.callBeforeStart(ctx, func(ctx context.Context) (err error) {
+		if !key.IsZero() {
+			done, err = s.firstCompleted(ctx, c, append(s.timesAfter(key), key))
+		}
+		return err
+	})
+	switch {
+	case err != nil:
+	case key.IsZero() || done.Key != "":
+		s.plan.finish(latest(due, runs.ScheduledTime(done.Key)))
+	case time.Since(now) <= maxChoiceAge: // otherwise there was an outage, and the plan must choose again
+		s.announce(due, now)
+		return due, key, nil
+	}
+	return time.Time{}, key, err
 }
+
+// refresh records the schedule, and gives the job to the plan.
+func (s *scheduler) refresh(ctx context.Context, c *client.Client) error {
+	if err := s.callBeforeStart(ctx, func(ctx context.Context) (err error) {
+		s.listed, err = c.SetSchedule(ctx, s.name, s.plan.schedule, s.started)
+		return err
+	}); err != nil {
+		return err
+	}
+	s.listedAt = time.Now()
+	s.plan.observe(s.listed, s.listedAt.Sub(s.started))
+	if ahead := s.listedAt.Sub(s.listed.Now); ahead.Abs() > runs.MaxSkew {
+		s.listed.Warnings = append(s.listed.Warnings, fmt.Sprintf("this host's clock is about %s the cluster's, "+
+			"and a time starts only when both reach it; check the clocks", runs.DescribeOffset(ahead.Round(time.Minute))))
+	}
+	return s.connectEarly(ctx, c, s.conn.Timeout) // a cluster that fills up later would refuse a new client
+}
+
+// announce prints the job's warnings and its next time, if they are new.
+func (s *scheduler) announce(due, now time.Time) {
+	s.warnOnce()
+	if !due.After(s.listed.Since) { // a change of the schedule has dropped it
+		due = s.plan.schedule.Next(s.listed.Since)
+	}
+	if !due.Equal(s.announced) {
+		s.announced = due
+		s.infof("cron %s: next is key %q, in %v",
+			s.name, runs.ScheduledKey(due), max(due.Add(s.plan.startDelay).Sub(now), 0).Round(time.Second))
+	}
+}
+
+// warnOnce prints the job's warnings and the given ones, except those of the last call.
+func (s *scheduler) warnOnce(more ...string) {
+	all := slices.Concat(s.listed.Warnings, more)
+	for _, warning := range all {
+		if !slices.Contains(s.warned, warning) {
+			s.warnf("%s", warning)
+		}
+	}
+	s.warned = all
+}
+
+// timesAfter returns the latest scheduled times after key that the cluster has reached, with the latest first.
+func (s *scheduler) timesAfter(key time.Time) (later []time.Time) {
+	at := s.plan.schedule.Latest(s.listed.Now.Add(time.Since(s.listedAt)))
+	for ; at.After(key) && len(later) < runs.MaxRecent; at = s.plan.schedule.Latest(at.Add(-time.Second)) {
+		later = append(later, at)
+	}
+	return later
+}
+
+// firstCompleted returns the record of the first completed time, or a zero Run. No time runs after a later one has
+// completed. That keeps the order, and protects old times whose records later runs have evicted.
+func (s *scheduler) firstCompleted(ctx context.Context, c *client.Client, times []time.Time) (runs.Run, error) {
+	for _, at := range times {
+		if r, err := c.GetRun(ctx, s.name, runs.ScheduledKey(at)); err != nil || r.Outcome == runs.Completed {
+			return r, err
+		}
+	}
+	return runs.Run{}, nil
+}
+
+// maxChoiceAge is longer than the reads of firstCompleted take on slow stores.
+const maxChoiceAge = time.Minute
 
 // connectInterval is how often an idle scheduler calls connectEarly until that succeeds.
 const connectInterval = time.Minute
 
-// deniedInterval is how often a scheduler asks again while a changed policy denies its job.
-const deniedInterval = 5 * time.Second
+// operatorInterval is how often a scheduler asks again while its job is paused, or a changed policy denies it.
+const operatorInterval = 5 * time.Second
 
 // sleepUntil waits for the wall clock, which it rereads in case that is set, or for a signal.
 func (s *scheduler) sleepUntil(at time.Time) {
@@ -180,13 +247,10 @@ func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.
 	case t.outcome == held:
 		s.infof("cron %s: key %q is still waiting for the lease; see coordd lease get %[1]s", s.name, s.once.key)
 		s.plan.fail(due, 0, time.Now())
-	case errs.IsAny(t.err, runs.ErrRecordsLost, errKeyRefused):
+	case errors.Is(t.err, runs.ErrPaused): // the loop reports it, and waits
+	case errors.Is(t.err, errKeyRefused):
 		s.warnf("cron %s: cannot start key %q: %s", s.name, s.once.key, cli.OneLine(t.err))
-		if s.refusesAllKeys(ctx, c, t.err) {
-			s.plan.fail(due, 0, time.Now())
-		} else {
-			s.plan.postpone(due, time.Now())
-		}
+		s.plan.postpone(due, time.Now())
 	case !s.stopping:
 		next := fmt.Sprintf("giving up after %d attempts", s.attempt.Attempt)
 		if delay, again := s.plan.fail(due, s.attempt.Attempt, time.Now()); again {
@@ -201,20 +265,6 @@ func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.
 	return nil
 }
 
-// refusesAllKeys reports whether err came from a loss that an operator has yet to accept. Later times would then be
-// refused too, so the current one keeps its turn.
-func (s *scheduler) refusesAllKeys(ctx context.Context, c *client.Client, err error) bool {
-	if !errors.Is(err, runs.ErrRecordsLost) {
-		return false
-	}
-	ctx, cancel := cli.WithTimeout(ctx, s.conn.Timeout)
-	defer cancel()
-	_, err = c.RecentRuns(ctx, s.name, s.once.key)
-	before := s.blocked // the loss may have been accepted since the refusal
-	s.blocked = err != nil
-	return before || s.blocked
-}
-
 // isBrokenPipe reports whether f is a pipe that has lost its reader.
 func isBrokenPipe(f *os.File) bool {
 	fds := []unix.PollFd{{Fd: int32(f.Fd()), Events: unix.POLLOUT}}
@@ -222,24 +272,29 @@ func isBrokenPipe(f *os.File) bool {
 	return err == nil && fds[0].Revents&(unix.POLLERR|unix.POLLHUP) != 0
 }
 
-// errKeyRefused means that the cluster rejected a key, as when the schedule changed during the wait for the lease.
+// errKeyRefused means that the cluster rejected a key, such as a time from before a loss of records.
 var errKeyRefused = errors.New("key refused")
 
 // startWithinLimits is Client.StartRun within the plan's limits. The lease keeps other
-// schedulers from starting an attempt between the two calls.
+// schedulers from starting an attempt between its calls.
 func (s *scheduler) startWithinLimits(
 	ctx context.Context, c *client.Client, lease *client.Lease,
 ) (runs.Run, bool, error) {
 	if s.staleAt.Before(clock.System().Now()) {
 		return runs.Run{}, false, errors.New("this process was suspended for too long")
 	}
+	later, err := s.firstCompleted(ctx, c, s.timesAfter(runs.ScheduledTime(s.once.key)))
+	if err != nil {
+		return runs.Run{}, false, err
+	} else if later.Key != "" { // during the wait for the lease
+		return later, false, nil
+	}
 	run, started, err := c.StartRun(ctx, lease, s.once.key, true)
 	if errors.Is(err, runs.ErrNotRetried) && run.Attempt < s.plan.maxAttempts {
 		run, started, err = c.StartRun(ctx, lease, s.once.key, false)
 	}
 	if cli.ExitCode(err) == cli.ExitUsage {
-		cause, _ := errs.Split(err)
-		err = errs.Errorf(errKeyRefused, "%s", cause)
+		err = errs.Errorf(errKeyRefused, "%v", err)
 	}
 	return run, started, err
 }

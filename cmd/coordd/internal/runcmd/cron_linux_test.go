@@ -128,14 +128,14 @@ func (n *blockedNode) Runs() runs.Backend { return blockedRuns{n.Node.Runs(), n}
 
 func (r blockedRuns) Start(ctx context.Context, h runs.Holder, noRetry bool) (runs.Run, bool, error) {
 	if r.n.refusals.Add(-1) >= 0 {
-		return runs.Run{}, false, runs.ErrRecordsLost
+		return runs.Run{}, false, runs.ErrPaused
 	}
 	return r.Backend.Start(ctx, h, noRetry)
 }
 
 func (r blockedRuns) List(ctx context.Context, req runs.ListRequest) (runs.Page, error) {
 	if req.Recent && r.n.refusals.Load() > 0 {
-		return runs.Page{}, runs.ErrRecordsLost
+		return runs.Page{}, runs.ErrPaused
 	}
 	return r.Backend.List(ctx, req)
 }

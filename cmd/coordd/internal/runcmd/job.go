@@ -19,9 +19,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
-	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
@@ -46,10 +44,9 @@ type job struct {
 	path    string   // the command's executable
 	connEnv []string // see cli.ClientFlags.Env
 	signals chan os.Signal
-	disk    diskCalls  // a saver uses it while there is one
-	attempt runs.Run   // with --once
-	recent  []runs.Run // see readRuns
-	waitEnd time.Time  // when --wait ends for the current term
+	disk    diskCalls // a saver uses it while there is one
+	attempt runs.Run  // with --once
+	waitEnd time.Time // when --wait ends for the current term
 	// startAttempt, if set, replaces Client.StartRun.
 	startAttempt func(context.Context, *client.Client, *client.Lease) (runs.Run, bool, error)
 	backend      leases.Backend // nil without a connection of its own
@@ -157,7 +154,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 	if j.elect {
 		j.infof("run %s: elected with token %v", j.name, lease.Token())
 	}
-	if isCompleted, err := j.readRuns(c, lease); err != nil {
+	if isCompleted, err := j.checkBeforeRestore(c, lease); err != nil {
 		return j.failedToStart(lease, err)
 	} else if isCompleted {
 		return term{outcome: skipped, err: j.skipError()}
@@ -173,7 +170,6 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		}
 		return term{outcome: skipped, err: j.skipError()}
 	}
-	s.mark((*savedir.Dir).Mark) // the disk may hang when the final save fails
 	s.start()
 	result, startTime, err := j.execute(c, lease)
 	s.stop()
@@ -208,7 +204,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 
 // failedToStart returns the term for an error between the grant and the command's start.
 func (j *job) failedToStart(lease *client.Lease, err error) term {
-	transient := cli.Retryable(err) || errs.IsAny(err, leases.ErrNotHeld, errUnsavedElsewhere) || lease.Err() != nil
+	transient := cli.Retryable(err) || errors.Is(err, leases.ErrNotHeld) || lease.Err() != nil
 	return term{err: err, last: j.stopping || !transient, failed: true}
 }
 

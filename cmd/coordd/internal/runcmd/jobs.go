@@ -11,14 +11,15 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/transport"
 )
 
 func listJobs(ctx context.Context, c *transport.Conn) (cli.Document, error) {
-	jobs, err := c.Runs().Jobs(ctx, "")
-	view := jobsView{Jobs: []jobView{}}
-	for _, j := range jobs {
+	list, err := c.Runs().Jobs(ctx, "")
+	view := jobsView{Jobs: []jobView{}, Pause: list.Pause}
+	for _, j := range list.Jobs {
 		view.Jobs = append(view.Jobs, jobView{j, j.Failing()})
 	}
 	return view, err
@@ -30,29 +31,40 @@ type jobView struct {
 }
 
 type jobsView struct {
-	Jobs []jobView `json:"jobs"`
+	Jobs  []jobView  `json:"jobs"`
+	Pause runs.Pause `json:"pause,omitzero"` // of all jobs
 }
 
 func (v jobsView) WriteText(w io.Writer) {
+	defer writePause(w, v.Pause)
 	if len(v.Jobs) == 0 {
 		fmt.Fprintln(w, "no jobs are recorded; start one with coordd cron, or coordd run with --schedule or --once")
 		return
 	}
-	cli.WriteTable(w, "JOB\tSTATE\tSCHEDULE\tLAST KEY\tOUTCOME\tSITE\tLAST SUCCESS\tNEXT DUE", v.Jobs, jobRow)
+	cli.WriteTable(w, "JOB\tSTATE\tSCHEDULE\tLAST KEY\tOUTCOME\tSITE\tLAST SUCCESS\tNEXT DUE", v.Jobs, v.row)
 	for _, j := range v.Jobs {
-		if warning := j.Warning(); warning != "" {
+		writePause(w, j.Pause)
+		for _, warning := range j.Warnings {
 			fmt.Fprintln(w, "warning:", warning)
 		}
 	}
 }
 
-func jobRow(j jobView) []string {
+func writePause(w io.Writer, p runs.Pause) {
+	if err := p.Err(); err != nil {
+		fmt.Fprintf(w, "since %s, %v\n", formatTime(p.Since, "an unknown time"), err)
+	}
+}
+
+func (v jobsView) row(j jobView) []string {
 	last := runs.Run{Key: "-", Outcome: "-"}
 	if len(j.Recent) > 0 { // a run in progress explains why later times are missed
 		last = j.Recent[max(slices.IndexFunc(j.Recent, func(r runs.Run) bool { return r.Outcome == runs.Started }), 0)]
 	}
 	state := "ok"
-	if j.Overdue {
+	if cmp.Or(v.Pause, j.Pause).Reason != "" {
+		state = "PAUSED"
+	} else if j.Overdue {
 		state = "OVERDUE"
 	} else if j.Failing() {
 		state = "FAILING"
@@ -74,8 +86,8 @@ func formatTime(t time.Time, zero string) string {
 }
 
 func describeOutcome(r runs.Run) string {
-	if r.Unsaved() {
-		return "completed (state not saved)"
+	if r.Dropped {
+		return "missed (schedule changed)"
 	}
 	if r.ExitCode != 0 {
 		return fmt.Sprintf("%s (exit %d)", r.Outcome, r.ExitCode)
@@ -88,16 +100,14 @@ func newRunsRemove() *cobra.Command {
 	return op.Register(&cobra.Command{
 		Use:   "remove NAME",
 		Short: "Remove a job from the list",
-		Long: `Removes job NAME from the list, the metrics and the status page. Stop its schedulers
-first, or its next run adds it again. Its completed keys stay completed.`,
+		Long: `Removes job NAME from the list, the metrics and the status page, and forgets its
+schedule. Stop its schedulers first, or its next run adds it again. Its completed keys
+stay completed.`,
 		Example: "  coordd runs remove billing",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return op.PrintCall(cmd, func(ctx context.Context, c *transport.Conn) (cli.Document, error) {
-				if err := op.CheckAddrsFirst(ctx, c); err != nil {
-					return nil, err
-				}
-				removed, err := c.Runs().RemoveJob(ctx, args[0])
+			return printChange(cmd, &op, "remove it again", func(ctx context.Context, b runs.Backend) (cli.Document, error) {
+				removed, err := b.RemoveJob(ctx, args[0])
 				return removedView{Job: args[0], Removed: removed}, err
 			})
 		},
@@ -115,5 +125,51 @@ func (v removedView) WriteText(w io.Writer) {
 		fmt.Fprintf(w, "removed job %q\n", v.Job)
 	} else {
 		fmt.Fprintf(w, "job %q is not listed; coordd runs list shows the names\n", v.Job)
+	}
+}
+
+func newRunsResume() *cobra.Command {
+	var op cli.ClientCall
+	return op.Register(&cobra.Command{
+		Use:   "resume [NAME]",
+		Short: "End the pause of a job, or of all jobs",
+		Long: `Lets job NAME start keys again. coordd runs list shows why it is paused. If its final
+state was not saved, save that first, or the next key starts from older state.
+
+Without NAME, it ends the pause of all runs and restores after coordd arbiter recover.
+Reconnect all sites first, or a restore may miss the latest save.
+
+If records were lost or damaged, a completed key may run again, so first stop any script
+that may retry one. A scheduled time from before the loss also needs coordd runs clear.`,
+		Example: `  coordd runs resume billing
+  coordd runs resume`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if len(args) > 0 && args[0] == "" { // an unset variable must not resume all jobs
+				return leases.ValidateName("")
+			}
+			return printChange(cmd, &op, "check coordd runs list", func(ctx context.Context, b runs.Backend) (cli.Document, error) {
+				ended, err := b.Resume(ctx, cli.OptionalArg(args))
+				return resumedView{Resumed: ended.Reason != "", Ended: ended}, err
+			})
+		},
+		ValidArgsFunction: cli.CompleteLease,
+	})
+}
+
+type resumedView struct {
+	Resumed bool       `json:"resumed"` // false if there was no such pause
+	Ended   runs.Pause `json:"ended,omitzero"`
+}
+
+func (v resumedView) WriteText(w io.Writer) {
+	switch {
+	case !v.Resumed:
+		fmt.Fprintln(w, "nothing to resume; coordd runs list shows the names of paused jobs")
+	case v.Ended.Lease == "":
+		fmt.Fprintf(w, "resumed runs and restores; a scheduled time up to %s first needs coordd runs clear\n",
+			runs.ScheduledKey(v.Ended.Since))
+	default:
+		fmt.Fprintf(w, "resumed job %q\n", v.Ended.Lease)
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -14,7 +13,6 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -53,20 +51,20 @@ func (f *onceFlags) validate(elect bool, given func(flag string) bool) error {
 	return runs.ValidateKey(f.key) // an unset shell variable must not turn the check off
 }
 
-// readRuns reads the runs that a restore depends on. It reports whether the key is known to be completed, so that no
-// directory is restored for nothing. startRun makes the decision that counts.
-func (j *job) readRuns(c *client.Client, lease *client.Lease) (isCompleted bool, err error) {
+// checkBeforeRestore reports whether the key is completed, and fails if the job is paused. In both cases the
+// directory must stay as it is. startRun makes the decision that counts.
+func (j *job) checkBeforeRestore(c *client.Client, lease *client.Lease) (isCompleted bool, err error) {
 	if j.once.key == "" || j.dir.path == "" {
 		return false, nil
 	}
 	ctx, cancel := j.withWait(lease.Context())
 	defer cancel()
+	var r runs.Run
 	err = j.callBeforeStart(ctx, func(ctx context.Context) (err error) {
-		j.recent, err = c.RecentRuns(ctx, j.name, j.once.key)
+		r, err = c.GetRun(ctx, j.name, j.once.key)
 		return err
 	})
-	i := slices.IndexFunc(j.recent, func(r runs.Run) bool { return r.Key == j.once.key && r.Outcome == runs.Completed })
-	return err == nil && i >= 0 && j.skip(j.recent[i]), err
+	return err == nil && r.Outcome == runs.Completed && j.skip(r), err
 }
 
 func (j *job) skip(completed runs.Run) bool {
@@ -74,15 +72,18 @@ func (j *job) skip(completed runs.Run) bool {
 	return true
 }
 
-// skipError fails a Job that was created by hand, because its success would suggest that it ran.
+// skipError returns the error for a key that is completed, which is usually nil.
 func (j *job) skipError() error {
-	if j.once.kubernetesJob == "" || isFromCronJob(j.once.kubernetesJob, time.Now()) {
+	return j.once.failIfManual(j.name, fmt.Sprintf("its key is completed; to repeat the work, run coordd runs clear %s %s",
+		cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)))
+}
+
+// failIfManual fails a skipped Job that was created by hand, because its success would suggest that it ran.
+func (f *onceFlags) failIfManual(lease, reason string) error {
+	if f.kubernetesJob == "" || isFromCronJob(f.kubernetesJob, time.Now()) {
 		return nil
 	}
-	return cli.Exit(cli.ExitNotRetried,
-		fmt.Errorf("run %s: Job %s did not run, because its key is completed; "+
-			"to repeat the work, run coordd runs clear %s %s",
-			j.name, j.once.kubernetesJob, cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)))
+	return cli.Exit(cli.ExitNotRetried, fmt.Errorf("run %s: Job %s did not run, because %s", lease, f.kubernetesJob, reason))
 }
 
 // isFromCronJob reports whether a Job's name ends with a recent time in minutes since 1970, as those
@@ -116,7 +117,7 @@ func (j *job) startRun(c *client.Client, lease *client.Lease) (execute bool, err
 		return false, err
 	case !execute:
 		j.skip(j.attempt)
-	case j.attempt.Attempt > 1:
+	case j.attempt.Previous != "":
 		j.infof("run %s: retrying key %q: attempt %d was recorded as %s", j.name, j.once.key, j.attempt.Attempt-1,
 			j.attempt.Previous)
 	}
@@ -146,24 +147,14 @@ func (j *job) saveAndFinish(c *client.Client, lease *client.Lease, s *saver, r s
 	exit, _ := j.classify(r)
 	completes := j.once.key != "" && exit == 0 && !j.signaled && !r.CutShort
 	saveErr := j.saveFinal(s, completes, finalSaveTimeout, s.saveFinal)
-	if saveErr != nil && completes {
-		s.mark((*savedir.Dir).MarkUnsaved)
-	}
-	outcome, recordErr := j.finishRun(c, lease, r, saveErr == nil)
-	switch {
-	case saveErr == nil || j.once.key == "" || j.hurried:
-	case outcome == completed:
-		saveErr = j.saveLate(c, lease, s, saveErr)
-	case outcome == failed && cli.Retryable(saveErr) && !j.stopping:
-		saveErr = j.saveFinal(s, false, finalSaveTimeout, s.saveFinal)
-	}
+	outcome, recordErr := j.finishRun(c, lease, r, saveErr)
 	return outcome, errors.Join(saveErr, recordErr)
 }
 
 // finishRun records the command's result. A command that was stopped or killed has none, even if it
 // exited with 0, because it may have done any part of its work. It returns an error if the command
 // succeeded but the key is not recorded as completed.
-func (j *job) finishRun(c *client.Client, lease *client.Lease, r supervisor.Result, saved bool) (outcome, error) {
+func (j *job) finishRun(c *client.Client, lease *client.Lease, r supervisor.Result, saveErr error) (outcome, error) {
 	code, _ := j.classify(r)
 	switch {
 	case j.signaled && code == 0:
@@ -176,8 +167,8 @@ func (j *job) finishRun(c *client.Client, lease *client.Lease, r supervisor.Resu
 		return interrupted, j.notCompleted("some of its processes had not finished")
 	}
 	var success runs.Result
-	if !saved {
-		success = runs.Result{ExitCode: runs.ExitUnsaved, Checkpoint: string(j.dir.key)}
+	if saveErr != nil {
+		success.Pause = cli.OneLine(saveErr)
 	}
 	if err := j.recordResult(c, lease, success); err != nil {
 		return interrupted, err

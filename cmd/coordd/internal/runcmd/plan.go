@@ -43,26 +43,15 @@ func (p *plan) validate() error {
 	return nil
 }
 
-// observe takes in the job as it is listed at now.
-func (p *plan) observe(job runs.Job, now time.Time, uptime time.Duration) {
-	// The job exists from when its first scheduler started, even if an outage delayed job.Since. Later
-	// values are ignored, because a scheduler with another schedule keeps moving them.
+// observe takes in the job as the cluster has just returned it.
+func (p *plan) observe(job runs.Job, uptime time.Duration) {
+	// Later values of job.Since are ignored, because a scheduler with another schedule keeps moving them.
 	if p.after.IsZero() {
-		p.after = now.Round(0).Add(-uptime)
-		if job.Since.Before(p.after) {
+		if p.after = job.Now.Add(-uptime); job.Since.Before(p.after) {
 			p.after = job.Since
 		}
-		p.after = latest(p.after, job.Since.Add(-uptime)) // this host's clock may be far behind
 	}
-	p.notYet = job.NextDue
-	// Nothing runs after a later time has completed. That keeps the order. It also protects old times
-	// under a short retention, because only later runs remove their records.
-	for _, r := range job.Recent {
-		if at := runs.ScheduledTime(r.Key); r.Outcome == runs.Completed && p.schedule.Has(at) &&
-			at.Before(job.NextDue) {
-			p.finish(at)
-		}
-	}
+	p.notYet = p.schedule.Next(job.Now)
 }
 
 // next returns the scheduled time to run next, and when to run it. If that is after now, the caller

@@ -30,7 +30,7 @@ func NewRuns() *cobra.Command {
   coordd runs list billing
   coordd runs clear billing 2026-12-25`,
 		DisableFlagsInUseLine: true,
-	}, newRunsList(), newRunsClear(), newRunsRemove())
+	}, newRunsList(), newRunsClear(), newRunsRemove(), newRunsResume())
 }
 
 func newRunsList() *cobra.Command {
@@ -70,7 +70,7 @@ A date as KEY selects the scheduled times of that day, in UTC.`,
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
-	cmd.Flags().IntVar(&limit, "limit", 100, "maximum number of runs, or 0 for all")
+	cmd.Flags().IntVar(&limit, "limit", runs.MaxRecent, "maximum number of runs, or 0 for all; more than the default is slow")
 	return op.Register(cmd)
 }
 
@@ -85,12 +85,7 @@ func listRuns(ctx context.Context, conn *cli.ClientFlags, req runs.ListRequest, 
 			page, err := c.Runs().List(ctx, req)
 			if err == nil {
 				view.Runs, view.More, req.After = append(view.Runs, page.Runs...), page.Next != "", page.Next
-			}
-			if err == nil && first {
-				ctx, cancel := context.WithTimeout(ctx, time.Second) // the records are useful without a status
-				defer cancel()
-				status, _ := c.Status(ctx, "")
-				view.Blocked = status.GetCluster().GetAuthority().GetRunsBlocked()
+				view.Pause = page.Pause
 			}
 			return err
 		})
@@ -102,27 +97,23 @@ func listRuns(ctx context.Context, conn *cli.ClientFlags, req runs.ListRequest, 
 }
 
 type runsView struct {
-	Runs []runs.Run `json:"runs"`
-	More bool       `json:"more"`
-	// Blocked is set if records may be lost, and an operator has not accepted that.
-	Blocked bool `json:"blocked,omitempty"`
+	Runs  []runs.Run `json:"runs"`
+	More  bool       `json:"more"`
+	Pause runs.Pause `json:"pause,omitzero"`
 }
 
 func (v runsView) WriteText(w io.Writer) {
-	if v.Blocked {
-		defer fmt.Fprintln(w,
-			"a recovery may have lost records, so no key starts; see coordd arbiter accept-lost-runs --help")
-	}
+	defer writePause(w, v.Pause)
 	if len(v.Runs) == 0 {
 		fmt.Fprintln(w, "no runs are recorded; coordd runs list without arguments shows the jobs")
 		return
 	}
 	cli.WriteTable(w, "KEY\tOUTCOME\tATTEMPT\tSTARTED\tTOOK\tTOKEN\tHOLDER", v.Runs, func(r runs.Run) []string {
 		took := "-"
-		if r.Outcome == runs.Missed {
-			return []string{r.Key, string(r.Outcome), "-", "-", "-", "-", "-"}
+		if r.Attempt == 0 {
+			return []string{r.Key, describeOutcome(r), "-", "-", "-", "-", "-"}
 		}
-		if !r.FinishedAt.IsZero() {
+		if !r.FinishedAt.IsZero() && r.Outcome != runs.Cleared {
 			took = max(r.FinishedAt.Sub(r.StartedAt), 0).Round(100 * time.Millisecond).String()
 		} else if r.Outcome == runs.Started {
 			took = max(time.Since(r.StartedAt), 0).Round(time.Second).String() + " so far"
@@ -142,29 +133,18 @@ func newRunsClear() *cobra.Command {
 	return op.Register(&cobra.Command{
 		Use:   "clear NAME KEY",
 		Short: "Let a key run again",
-		Long: `Deletes the record of KEY, so that the next coordd run NAME --once KEY runs its
+		Long: `Records KEY as cleared, so that the next coordd run NAME --once KEY runs its
 command as a first attempt. coordd cron does not return to a time that it has passed.
 It fails while the key is running. After a loss of records, it also lets a scheduled
 time from before the loss run.`,
 		Example: "  coordd runs clear billing 2026-12-25",
 		Args:    cobra.ExactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var view clearedView
-			var unknown error
-			err := op.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) (err error) {
-				if err := op.CheckAddrsFirst(ctx, c); err != nil {
-					return err
-				}
-				if view.Cleared, err = c.Runs().Clear(ctx, args[0], args[1]); errors.Is(err, leases.ErrUnknownOutcome) {
-					// a retry could clear a later run
-					unknown, err = errs.Advise(err, "clear it again, unless coordd runs list shows a later run"), nil
-				}
-				return err
+			const advice = "clear it again, unless coordd runs list shows a later run"
+			return printChange(cmd, &op, advice, func(ctx context.Context, b runs.Backend) (cli.Document, error) {
+				cleared, err := b.Clear(ctx, args[0], args[1])
+				return clearedView{cleared}, err
 			})
-			if err := cmp.Or(err, unknown); err != nil {
-				return err
-			}
-			return op.Print(cmd.OutOrStdout(), view)
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	})
@@ -180,7 +160,27 @@ func (v clearedView) WriteText(w io.Writer) {
 		what = fmt.Sprintf("key %q has no record, and may now run once", v.Cleared.Key)
 	}
 	fmt.Fprintf(w, "cleared: %s\nto run it now, use coordd run with --once %s\n", what, cli.ShellQuote(v.Cleared.Key))
-	if v.Cleared.Unsaved() {
-		fmt.Fprintln(w, "its final state was not saved, so the next run of any key starts from the state before it")
+}
+
+// printChange makes an operator's change and prints its result. After an unknown outcome it gives the advice, because
+// a retry could undo a later run or pause.
+func printChange(
+	cmd *cobra.Command, op *cli.ClientCall, advice string,
+	change func(context.Context, runs.Backend) (cli.Document, error),
+) error {
+	var view cli.Document
+	var unknown error
+	err := op.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) (err error) {
+		if err := op.CheckAddrsFirst(ctx, c); err != nil {
+			return err
+		}
+		if view, err = change(ctx, c.Runs()); errors.Is(err, leases.ErrUnknownOutcome) {
+			unknown, err = errs.Advise(err, advice), nil
+		}
+		return err
+	})
+	if err := cmp.Or(err, unknown); err != nil {
+		return err
 	}
+	return op.Print(cmd.OutOrStdout(), view)
 }

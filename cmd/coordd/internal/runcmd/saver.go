@@ -13,7 +13,6 @@ import (
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -83,7 +82,7 @@ func (s *saver) lock(ctx context.Context) error {
 	return s.job.disk.do(s.job.dir.wait, func() error { return s.dir.Lock(ctx) })
 }
 
-// restore replaces the directory's contents with the checkpoint, unless they are newer (see resume). It validates
+// restore replaces the directory's contents with the checkpoint. It validates
 // the whole checkpoint before it changes anything.
 func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Token, proof leases.Proof) error {
 	saved, err := s.open(ctx, c, token, proof)
@@ -99,12 +98,6 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 			return cli.Exit(cli.ExitInternal, fmt.Errorf("version %v of checkpoint %q is not a saved directory: %w",
 				view.Winner.Dot, s.job.dir.key, err))
 		}
-	}
-	if err := s.job.readRunsWithoutKey(ctx, c, saved); err != nil {
-		return err
-	}
-	if resumed, err := s.resume(ctx, view.Winner, files); resumed || err != nil {
-		return err
 	}
 	if n := len(view.Others); n > 0 {
 		s.job.warnf(
@@ -147,11 +140,6 @@ func (s *saver) open(
 	case err == nil || ctx.Err() != nil || !cli.Retryable(err) && !errors.Is(err, checkpoints.ErrStateLost):
 		return saved, err
 	case f.restore.Value != restoreAny && cli.Retryable(err):
-		brief, cancel := cli.WithTimeout(ctx, cli.AnyReadTimeout)
-		defer cancel()
-		if _, lost := c.RecentRuns(brief, s.job.name, runs.NoKey); errors.Is(lost, runs.ErrRecordsLost) {
-			return nil, errs.Errorf(errUnsavedElsewhere, "%v", lost) // that blocks the read, and has another remedy
-		}
 		return nil, errs.Advise(err, "bring those back, or use --restore any to accept possibly older state")
 	case f.restore.Value != restoreAny:
 		return nil, errs.Advise(err, "use --restore any to start from what is left, which may be nothing")

@@ -65,8 +65,13 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 	if err != nil {
 		return err
 	}
-	if warning := listed.Warning(); warning != "" {
+	for _, warning := range listed.Warnings {
 		j.warnf("%s", warning)
+	}
+	if j.once.key == "" {
+		first := runs.ScheduledKey(listed.NextDue)
+		j.infof("run %s: skipped: its first time is %s", j.name, first)
+		return j.once.failIfManual(j.name, "its first time is "+first+"; use --once to run an earlier one")
 	}
 	j.wait = cli.WaitFlag(max(time.Until(j.waitEnd).Round(time.Second), 0))
 	return j.term(ctx, c).err

@@ -165,7 +165,7 @@ const (
 	Code_CODE_BEHIND            Code = 20
 	Code_CODE_UNAUTHENTICATED   Code = 21
 	Code_CODE_PERMISSION_DENIED Code = 22
-	Code_CODE_RECORDS_LOST      Code = 23
+	Code_CODE_PAUSED            Code = 23
 )
 
 // Enum value maps for Code.
@@ -194,7 +194,7 @@ var (
 		20: "CODE_BEHIND",
 		21: "CODE_UNAUTHENTICATED",
 		22: "CODE_PERMISSION_DENIED",
-		23: "CODE_RECORDS_LOST",
+		23: "CODE_PAUSED",
 	}
 	Code_value = map[string]int32{
 		"CODE_UNSPECIFIED":       0,
@@ -220,7 +220,7 @@ var (
 		"CODE_BEHIND":            20,
 		"CODE_UNAUTHENTICATED":   21,
 		"CODE_PERMISSION_DENIED": 22,
-		"CODE_RECORDS_LOST":      23,
+		"CODE_PAUSED":            23,
 	}
 )
 
@@ -5132,7 +5132,7 @@ type Authority struct {
 	RebootstrapWait    string                 `protobuf:"bytes,41,opt,name=rebootstrap_wait,json=rebootstrapWait,proto3" json:"rebootstrap_wait,omitempty"`      // why no new Raft group forms; set in fallback mode without a leader
 	FailbackWait       string                 `protobuf:"bytes,42,opt,name=failback_wait,json=failbackWait,proto3" json:"failback_wait,omitempty"`               // why the last attempt to fail back failed; set in fallback mode
 	FailbackNextStep   string                 `protobuf:"bytes,44,opt,name=failback_next_step,json=failbackNextStep,proto3" json:"failback_next_step,omitempty"` // what to do about failback_wait, if known
-	RunsBlocked        bool                   `protobuf:"varint,43,opt,name=runs_blocked,json=runsBlocked,proto3" json:"runs_blocked,omitempty"`                 // no key of a run starts until an operator accepts the loss of run records
+	RunsPaused         bool                   `protobuf:"varint,43,opt,name=runs_paused,json=runsPaused,proto3" json:"runs_paused,omitempty"`                    // a recovery of the arbiter has paused all runs and restores
 	Name               string                 `protobuf:"bytes,45,opt,name=name,proto3" json:"name,omitempty"`                                                   // the cluster's name in the arbiter
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -5329,9 +5329,9 @@ func (x *Authority) GetFailbackNextStep() string {
 	return ""
 }
 
-func (x *Authority) GetRunsBlocked() bool {
+func (x *Authority) GetRunsPaused() bool {
 	if x != nil {
-		return x.RunsBlocked
+		return x.RunsPaused
 	}
 	return false
 }
@@ -6371,7 +6371,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"topicBytes\x12*\n" +
 	"\x0egossip_members\x18\v \x01(\rH\x00R\rgossipMembers\x88\x01\x01B\x11\n" +
-	"\x0f_gossip_members\"\xfb\x06\n" +
+	"\x0f_gossip_members\"\xf9\x06\n" +
 	"\tAuthority\x12\x12\n" +
 	"\x04mode\x18\x01 \x01(\tR\x04mode\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x1d\n" +
@@ -6399,8 +6399,9 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\vpartitioned\x18( \x03(\tR\vpartitioned\x12)\n" +
 	"\x10rebootstrap_wait\x18) \x01(\tR\x0frebootstrapWait\x12#\n" +
 	"\rfailback_wait\x18* \x01(\tR\ffailbackWait\x12,\n" +
-	"\x12failback_next_step\x18, \x01(\tR\x10failbackNextStep\x12!\n" +
-	"\fruns_blocked\x18+ \x01(\bR\vrunsBlocked\x12\x12\n" +
+	"\x12failback_next_step\x18, \x01(\tR\x10failbackNextStep\x12\x1f\n" +
+	"\vruns_paused\x18+ \x01(\bR\n" +
+	"runsPaused\x12\x12\n" +
 	"\x04name\x18- \x01(\tR\x04name\"\xac\x02\n" +
 	"\rArbiterHealth\x12\x14\n" +
 	"\x05store\x18\x01 \x01(\tR\x05store\x12\x1c\n" +
@@ -6495,7 +6496,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x13CHANGE_KIND_EXPIRED\x10\x03\x12\x19\n" +
 	"\x15CHANGE_KIND_WITHDRAWN\x10\x04\x12\x16\n" +
 	"\x12CHANGE_KIND_BROKEN\x10\x05\x12\x1b\n" +
-	"\x17CHANGE_KIND_TRANSFERRED\x10\x06*\xe7\x03\n" +
+	"\x17CHANGE_KIND_TRANSFERRED\x10\x06*\xe1\x03\n" +
 	"\x04Code\x12\x14\n" +
 	"\x10CODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tCODE_HELD\x10\x01\x12\x11\n" +
@@ -6522,8 +6523,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x0fCODE_INCOMPLETE\x10\x13\x12\x0f\n" +
 	"\vCODE_BEHIND\x10\x14\x12\x18\n" +
 	"\x14CODE_UNAUTHENTICATED\x10\x15\x12\x1a\n" +
-	"\x16CODE_PERMISSION_DENIED\x10\x16\x12\x15\n" +
-	"\x11CODE_RECORDS_LOST\x10\x17*\xa5\x01\n" +
+	"\x16CODE_PERMISSION_DENIED\x10\x16\x12\x0f\n" +
+	"\vCODE_PAUSED\x10\x17*\xa5\x01\n" +
 	"\tEndReason\x12\x1a\n" +
 	"\x16END_REASON_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13END_REASON_RELEASED\x10\x01\x12\x16\n" +

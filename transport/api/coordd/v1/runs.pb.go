@@ -32,6 +32,7 @@ const (
 	RunOutcome_RUN_OUTCOME_FAILED      RunOutcome = 3
 	RunOutcome_RUN_OUTCOME_COMPLETED   RunOutcome = 4
 	RunOutcome_RUN_OUTCOME_MISSED      RunOutcome = 5 // a scheduled time without an attempt; started_at_unix_ms is that time
+	RunOutcome_RUN_OUTCOME_CLEARED     RunOutcome = 6 // an operator has allowed the key to run again
 )
 
 // Enum value maps for RunOutcome.
@@ -43,6 +44,7 @@ var (
 		3: "RUN_OUTCOME_FAILED",
 		4: "RUN_OUTCOME_COMPLETED",
 		5: "RUN_OUTCOME_MISSED",
+		6: "RUN_OUTCOME_CLEARED",
 	}
 	RunOutcome_value = map[string]int32{
 		"RUN_OUTCOME_UNSPECIFIED": 0,
@@ -51,6 +53,7 @@ var (
 		"RUN_OUTCOME_FAILED":      3,
 		"RUN_OUTCOME_COMPLETED":   4,
 		"RUN_OUTCOME_MISSED":      5,
+		"RUN_OUTCOME_CLEARED":     6,
 	}
 )
 
@@ -92,8 +95,8 @@ type Run struct {
 	Previous         RunOutcome             `protobuf:"varint,6,opt,name=previous,proto3,enum=coordd.v1.RunOutcome" json:"previous,omitempty"` // of the attempt before; unspecified in the first
 	StartedAtUnixMs  int64                  `protobuf:"varint,7,opt,name=started_at_unix_ms,json=startedAtUnixMs,proto3" json:"started_at_unix_ms,omitempty"`
 	FinishedAtUnixMs int64                  `protobuf:"varint,8,opt,name=finished_at_unix_ms,json=finishedAtUnixMs,proto3" json:"finished_at_unix_ms,omitempty"` // 0 without a result
-	ExitCode         uint32                 `protobuf:"varint,9,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"`                             // of a failed command, or 74 if a completed one did not save its final state
-	Checkpoint       string                 `protobuf:"bytes,10,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`                                         // the one that it did not save, if known
+	ExitCode         uint32                 `protobuf:"varint,9,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"`                             // of a failed command
+	Dropped          bool                   `protobuf:"varint,10,opt,name=dropped,proto3" json:"dropped,omitempty"`                                              // a missed time that a recent change of the schedule left out
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -191,34 +194,95 @@ func (x *Run) GetExitCode() uint32 {
 	return 0
 }
 
-func (x *Run) GetCheckpoint() string {
+func (x *Run) GetDropped() bool {
 	if x != nil {
-		return x.Checkpoint
+		return x.Dropped
+	}
+	return false
+}
+
+// Pause says why no key may start.
+type Pause struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Lease         string                 `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"` // empty if a recovery of the arbiter has paused all jobs
+	Reason        string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	SinceUnixMs   int64                  `protobuf:"varint,3,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Pause) Reset() {
+	*x = Pause{}
+	mi := &file_coordd_v1_runs_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Pause) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Pause) ProtoMessage() {}
+
+func (x *Pause) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_v1_runs_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Pause.ProtoReflect.Descriptor instead.
+func (*Pause) Descriptor() ([]byte, []int) {
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Pause) GetLease() string {
+	if x != nil {
+		return x.Lease
 	}
 	return ""
+}
+
+func (x *Pause) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *Pause) GetSinceUnixMs() int64 {
+	if x != nil {
+		return x.SinceUnixMs
+	}
+	return 0
 }
 
 // Job summarizes the runs of one lease.
 type Job struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	Lease             string                 `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
-	Schedule          string                 `protobuf:"bytes,2,opt,name=schedule,proto3" json:"schedule,omitempty"`                                // empty if its keys are not scheduled times
-	SinceUnixMs       int64                  `protobuf:"varint,3,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`    // when it got that schedule; no earlier time is missed
-	OtherSchedule     string                 `protobuf:"bytes,4,opt,name=other_schedule,json=otherSchedule,proto3" json:"other_schedule,omitempty"` // a different schedule that was in use lately
+	Schedule          string                 `protobuf:"bytes,2,opt,name=schedule,proto3" json:"schedule,omitempty"`                             // empty if its keys are not scheduled times
+	SinceUnixMs       int64                  `protobuf:"varint,3,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"` // only later times of that schedule are due
+	Pause             *Pause                 `protobuf:"bytes,4,opt,name=pause,proto3" json:"pause,omitempty"`                                   // unset unless this job is paused
 	NextDueUnixMs     int64                  `protobuf:"varint,5,opt,name=next_due_unix_ms,json=nextDueUnixMs,proto3" json:"next_due_unix_ms,omitempty"`
 	LastSuccessUnixMs int64                  `protobuf:"varint,6,opt,name=last_success_unix_ms,json=lastSuccessUnixMs,proto3" json:"last_success_unix_ms,omitempty"`    // 0: never
 	Overdue           bool                   `protobuf:"varint,7,opt,name=overdue,proto3" json:"overdue,omitempty"`                                                     // the latest time that should have started is neither completed nor running
 	Recent            []*Run                 `protobuf:"bytes,8,rep,name=recent,proto3" json:"recent,omitempty"`                                                        // up to 14, with the latest first
-	Warning           string                 `protobuf:"bytes,9,opt,name=warning,proto3" json:"warning,omitempty"`                                                      // for the operator, if other_schedule is set or the last final state was not saved
-	Failing           bool                   `protobuf:"varint,10,opt,name=failing,proto3" json:"failing,omitempty"`                                                    // the latest attempt that has ended failed, was interrupted or left its state unsaved
-	DueAtChangeUnixMs int64                  `protobuf:"varint,12,opt,name=due_at_change_unix_ms,json=dueAtChangeUnixMs,proto3" json:"due_at_change_unix_ms,omitempty"` // it stays due until the first time of a changed schedule
+	Warnings          []string               `protobuf:"bytes,9,rep,name=warnings,proto3" json:"warnings,omitempty"`                                                    // about the schedule; show them to the operator
+	Failing           bool                   `protobuf:"varint,10,opt,name=failing,proto3" json:"failing,omitempty"`                                                    // the latest attempt that has ended failed or was interrupted
+	DueAtChangeUnixMs int64                  `protobuf:"varint,11,opt,name=due_at_change_unix_ms,json=dueAtChangeUnixMs,proto3" json:"due_at_change_unix_ms,omitempty"` // it stays due until the first time of a changed schedule
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[1]
+	mi := &file_coordd_v1_runs_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -230,7 +294,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[1]
+	mi := &file_coordd_v1_runs_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -243,7 +307,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{1}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Job) GetLease() string {
@@ -267,11 +331,11 @@ func (x *Job) GetSinceUnixMs() int64 {
 	return 0
 }
 
-func (x *Job) GetOtherSchedule() string {
+func (x *Job) GetPause() *Pause {
 	if x != nil {
-		return x.OtherSchedule
+		return x.Pause
 	}
-	return ""
+	return nil
 }
 
 func (x *Job) GetNextDueUnixMs() int64 {
@@ -302,11 +366,11 @@ func (x *Job) GetRecent() []*Run {
 	return nil
 }
 
-func (x *Job) GetWarning() string {
+func (x *Job) GetWarnings() []string {
 	if x != nil {
-		return x.Warning
+		return x.Warnings
 	}
-	return ""
+	return nil
 }
 
 func (x *Job) GetFailing() bool {
@@ -336,7 +400,7 @@ type StartRunRequest struct {
 
 func (x *StartRunRequest) Reset() {
 	*x = StartRunRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[2]
+	mi := &file_coordd_v1_runs_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -348,7 +412,7 @@ func (x *StartRunRequest) String() string {
 func (*StartRunRequest) ProtoMessage() {}
 
 func (x *StartRunRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[2]
+	mi := &file_coordd_v1_runs_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -361,7 +425,7 @@ func (x *StartRunRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartRunRequest.ProtoReflect.Descriptor instead.
 func (*StartRunRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{2}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *StartRunRequest) GetLease() string {
@@ -409,7 +473,7 @@ type StartRunResponse struct {
 
 func (x *StartRunResponse) Reset() {
 	*x = StartRunResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[3]
+	mi := &file_coordd_v1_runs_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -421,7 +485,7 @@ func (x *StartRunResponse) String() string {
 func (*StartRunResponse) ProtoMessage() {}
 
 func (x *StartRunResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[3]
+	mi := &file_coordd_v1_runs_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -434,7 +498,7 @@ func (x *StartRunResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartRunResponse.ProtoReflect.Descriptor instead.
 func (*StartRunResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{3}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *StartRunResponse) GetStarted() bool {
@@ -459,15 +523,15 @@ type FinishRunRequest struct {
 	Proof         string                 `protobuf:"bytes,4,opt,name=proof,proto3" json:"proof,omitempty"`
 	Attempt       uint32                 `protobuf:"varint,5,opt,name=attempt,proto3" json:"attempt,omitempty"` // from the start response
 	Failed        bool                   `protobuf:"varint,6,opt,name=failed,proto3" json:"failed,omitempty"`
-	ExitCode      uint32                 `protobuf:"varint,7,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"` // up to 255 with failed; otherwise 0, or 74 if the final state was not saved
-	Checkpoint    string                 `protobuf:"bytes,8,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`              // with 74, the name of the checkpoint that was not saved; empty: any
+	ExitCode      uint32                 `protobuf:"varint,7,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"` // up to 255 with failed; otherwise 0
+	Pause         string                 `protobuf:"bytes,8,opt,name=pause,proto3" json:"pause,omitempty"`                        // if set, the job is first paused for this reason, which is cut to 400 bytes
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FinishRunRequest) Reset() {
 	*x = FinishRunRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[4]
+	mi := &file_coordd_v1_runs_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -479,7 +543,7 @@ func (x *FinishRunRequest) String() string {
 func (*FinishRunRequest) ProtoMessage() {}
 
 func (x *FinishRunRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[4]
+	mi := &file_coordd_v1_runs_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -492,7 +556,7 @@ func (x *FinishRunRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishRunRequest.ProtoReflect.Descriptor instead.
 func (*FinishRunRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{4}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *FinishRunRequest) GetLease() string {
@@ -544,9 +608,9 @@ func (x *FinishRunRequest) GetExitCode() uint32 {
 	return 0
 }
 
-func (x *FinishRunRequest) GetCheckpoint() string {
+func (x *FinishRunRequest) GetPause() string {
 	if x != nil {
-		return x.Checkpoint
+		return x.Pause
 	}
 	return ""
 }
@@ -560,7 +624,7 @@ type FinishRunResponse struct {
 
 func (x *FinishRunResponse) Reset() {
 	*x = FinishRunResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[5]
+	mi := &file_coordd_v1_runs_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -572,7 +636,7 @@ func (x *FinishRunResponse) String() string {
 func (*FinishRunResponse) ProtoMessage() {}
 
 func (x *FinishRunResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[5]
+	mi := &file_coordd_v1_runs_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -585,7 +649,7 @@ func (x *FinishRunResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishRunResponse.ProtoReflect.Descriptor instead.
 func (*FinishRunResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{5}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *FinishRunResponse) GetRun() *Run {
@@ -598,17 +662,16 @@ func (x *FinishRunResponse) GetRun() *Run {
 type ListRunsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Lease         string                 `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
-	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`        // optional; selects one run
-	After         string                 `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`    // next of the previous page
-	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`   // 1 to 5000; 0: 100
-	Recent        bool                   `protobuf:"varint,5,opt,name=recent,proto3" json:"recent,omitempty"` // with key, also lists the latest runs and those with unsaved state
+	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`      // optional; selects one run
+	After         string                 `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`  // next of the previous page
+	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"` // 1 to 5000; 0: 14. Only a first page of up to 14 runs is cached, and others can take seconds
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListRunsRequest) Reset() {
 	*x = ListRunsRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[6]
+	mi := &file_coordd_v1_runs_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -620,7 +683,7 @@ func (x *ListRunsRequest) String() string {
 func (*ListRunsRequest) ProtoMessage() {}
 
 func (x *ListRunsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[6]
+	mi := &file_coordd_v1_runs_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -633,7 +696,7 @@ func (x *ListRunsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRunsRequest.ProtoReflect.Descriptor instead.
 func (*ListRunsRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{6}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListRunsRequest) GetLease() string {
@@ -664,24 +727,18 @@ func (x *ListRunsRequest) GetLimit() uint32 {
 	return 0
 }
 
-func (x *ListRunsRequest) GetRecent() bool {
-	if x != nil {
-		return x.Recent
-	}
-	return false
-}
-
 type ListRunsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Runs          []*Run                 `protobuf:"bytes,1,rep,name=runs,proto3" json:"runs,omitempty"`
-	Next          string                 `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"` // empty: this is the last page
+	Next          string                 `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`   // empty: this is the last page
+	Pause         *Pause                 `protobuf:"bytes,3,opt,name=pause,proto3" json:"pause,omitempty"` // of all jobs, or else of this one
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListRunsResponse) Reset() {
 	*x = ListRunsResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[7]
+	mi := &file_coordd_v1_runs_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -693,7 +750,7 @@ func (x *ListRunsResponse) String() string {
 func (*ListRunsResponse) ProtoMessage() {}
 
 func (x *ListRunsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[7]
+	mi := &file_coordd_v1_runs_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -706,7 +763,7 @@ func (x *ListRunsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRunsResponse.ProtoReflect.Descriptor instead.
 func (*ListRunsResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{7}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListRunsResponse) GetRuns() []*Run {
@@ -723,6 +780,13 @@ func (x *ListRunsResponse) GetNext() string {
 	return ""
 }
 
+func (x *ListRunsResponse) GetPause() *Pause {
+	if x != nil {
+		return x.Pause
+	}
+	return nil
+}
+
 type ClearRunRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Lease         string                 `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
@@ -733,7 +797,7 @@ type ClearRunRequest struct {
 
 func (x *ClearRunRequest) Reset() {
 	*x = ClearRunRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[8]
+	mi := &file_coordd_v1_runs_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -745,7 +809,7 @@ func (x *ClearRunRequest) String() string {
 func (*ClearRunRequest) ProtoMessage() {}
 
 func (x *ClearRunRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[8]
+	mi := &file_coordd_v1_runs_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -758,7 +822,7 @@ func (x *ClearRunRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearRunRequest.ProtoReflect.Descriptor instead.
 func (*ClearRunRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{8}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ClearRunRequest) GetLease() string {
@@ -777,14 +841,14 @@ func (x *ClearRunRequest) GetKey() string {
 
 type ClearRunResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Run           *Run                   `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"` // the deleted record
+	Run           *Run                   `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"` // the record as it was before
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClearRunResponse) Reset() {
 	*x = ClearRunResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[9]
+	mi := &file_coordd_v1_runs_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -796,7 +860,7 @@ func (x *ClearRunResponse) String() string {
 func (*ClearRunResponse) ProtoMessage() {}
 
 func (x *ClearRunResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[9]
+	mi := &file_coordd_v1_runs_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -809,7 +873,7 @@ func (x *ClearRunResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearRunResponse.ProtoReflect.Descriptor instead.
 func (*ClearRunResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{9}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ClearRunResponse) GetRun() *Run {
@@ -824,13 +888,15 @@ type ScheduleJobRequest struct {
 	Lease         string                 `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
 	Schedule      string                 `protobuf:"bytes,2,opt,name=schedule,proto3" json:"schedule,omitempty"`                    // a crontab expression, in UTC unless it starts with CRON_TZ=ZONE
 	AtUnixMs      int64                  `protobuf:"varint,3,opt,name=at_unix_ms,json=atUnixMs,proto3" json:"at_unix_ms,omitempty"` // when the caller was started; keep it across retries. 0: now
+	WaitedMs      int64                  `protobuf:"varint,4,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`   // in a retry, how long ago that was, so that a new schedule starts from then
+	Continuous    bool                   `protobuf:"varint,5,opt,name=continuous,proto3" json:"continuous,omitempty"`               // the caller waits for each time, so a new schedule starts at its next one
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ScheduleJobRequest) Reset() {
 	*x = ScheduleJobRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[10]
+	mi := &file_coordd_v1_runs_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -842,7 +908,7 @@ func (x *ScheduleJobRequest) String() string {
 func (*ScheduleJobRequest) ProtoMessage() {}
 
 func (x *ScheduleJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[10]
+	mi := &file_coordd_v1_runs_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -855,7 +921,7 @@ func (x *ScheduleJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduleJobRequest.ProtoReflect.Descriptor instead.
 func (*ScheduleJobRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{10}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ScheduleJobRequest) GetLease() string {
@@ -879,18 +945,33 @@ func (x *ScheduleJobRequest) GetAtUnixMs() int64 {
 	return 0
 }
 
+func (x *ScheduleJobRequest) GetWaitedMs() int64 {
+	if x != nil {
+		return x.WaitedMs
+	}
+	return 0
+}
+
+func (x *ScheduleJobRequest) GetContinuous() bool {
+	if x != nil {
+		return x.Continuous
+	}
+	return false
+}
+
 type ScheduleJobResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Job           *Job                   `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`                                 // the scheduled time that is due at that time, such as 2026-12-25T02:00:00Z
 	NowUnixMs     int64                  `protobuf:"varint,3,opt,name=now_unix_ms,json=nowUnixMs,proto3" json:"now_unix_ms,omitempty"` // by most members' clocks
+	Skipped       *Run                   `protobuf:"bytes,4,opt,name=skipped,proto3" json:"skipped,omitempty"`                         // set in place of key if the job has not reached its first time: the time that does not run
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ScheduleJobResponse) Reset() {
 	*x = ScheduleJobResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[11]
+	mi := &file_coordd_v1_runs_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -902,7 +983,7 @@ func (x *ScheduleJobResponse) String() string {
 func (*ScheduleJobResponse) ProtoMessage() {}
 
 func (x *ScheduleJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[11]
+	mi := &file_coordd_v1_runs_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -915,7 +996,7 @@ func (x *ScheduleJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduleJobResponse.ProtoReflect.Descriptor instead.
 func (*ScheduleJobResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{11}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ScheduleJobResponse) GetJob() *Job {
@@ -939,6 +1020,13 @@ func (x *ScheduleJobResponse) GetNowUnixMs() int64 {
 	return 0
 }
 
+func (x *ScheduleJobResponse) GetSkipped() *Run {
+	if x != nil {
+		return x.Skipped
+	}
+	return nil
+}
+
 type ListJobsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Prefix        string                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
@@ -948,7 +1036,7 @@ type ListJobsRequest struct {
 
 func (x *ListJobsRequest) Reset() {
 	*x = ListJobsRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[12]
+	mi := &file_coordd_v1_runs_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -960,7 +1048,7 @@ func (x *ListJobsRequest) String() string {
 func (*ListJobsRequest) ProtoMessage() {}
 
 func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[12]
+	mi := &file_coordd_v1_runs_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -973,7 +1061,7 @@ func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsRequest.ProtoReflect.Descriptor instead.
 func (*ListJobsRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{12}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListJobsRequest) GetPrefix() string {
@@ -986,13 +1074,14 @@ func (x *ListJobsRequest) GetPrefix() string {
 type ListJobsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Jobs          []*Job                 `protobuf:"bytes,1,rep,name=jobs,proto3" json:"jobs,omitempty"`
+	Pause         *Pause                 `protobuf:"bytes,2,opt,name=pause,proto3" json:"pause,omitempty"` // of all jobs
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListJobsResponse) Reset() {
 	*x = ListJobsResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[13]
+	mi := &file_coordd_v1_runs_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1004,7 +1093,7 @@ func (x *ListJobsResponse) String() string {
 func (*ListJobsResponse) ProtoMessage() {}
 
 func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[13]
+	mi := &file_coordd_v1_runs_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1017,12 +1106,19 @@ func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsResponse.ProtoReflect.Descriptor instead.
 func (*ListJobsResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{13}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListJobsResponse) GetJobs() []*Job {
 	if x != nil {
 		return x.Jobs
+	}
+	return nil
+}
+
+func (x *ListJobsResponse) GetPause() *Pause {
+	if x != nil {
+		return x.Pause
 	}
 	return nil
 }
@@ -1036,7 +1132,7 @@ type RemoveJobRequest struct {
 
 func (x *RemoveJobRequest) Reset() {
 	*x = RemoveJobRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[14]
+	mi := &file_coordd_v1_runs_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1048,7 +1144,7 @@ func (x *RemoveJobRequest) String() string {
 func (*RemoveJobRequest) ProtoMessage() {}
 
 func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[14]
+	mi := &file_coordd_v1_runs_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1061,7 +1157,7 @@ func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobRequest.ProtoReflect.Descriptor instead.
 func (*RemoveJobRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{14}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RemoveJobRequest) GetLease() string {
@@ -1080,7 +1176,7 @@ type RemoveJobResponse struct {
 
 func (x *RemoveJobResponse) Reset() {
 	*x = RemoveJobResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[15]
+	mi := &file_coordd_v1_runs_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1092,7 +1188,7 @@ func (x *RemoveJobResponse) String() string {
 func (*RemoveJobResponse) ProtoMessage() {}
 
 func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[15]
+	mi := &file_coordd_v1_runs_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1105,7 +1201,7 @@ func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobResponse.ProtoReflect.Descriptor instead.
 func (*RemoveJobResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{15}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RemoveJobResponse) GetRemoved() bool {
@@ -1115,11 +1211,99 @@ func (x *RemoveJobResponse) GetRemoved() bool {
 	return false
 }
 
+type ResumeJobRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Lease         string                 `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"` // empty: the pause of all jobs
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResumeJobRequest) Reset() {
+	*x = ResumeJobRequest{}
+	mi := &file_coordd_v1_runs_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResumeJobRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResumeJobRequest) ProtoMessage() {}
+
+func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_v1_runs_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResumeJobRequest.ProtoReflect.Descriptor instead.
+func (*ResumeJobRequest) Descriptor() ([]byte, []int) {
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *ResumeJobRequest) GetLease() string {
+	if x != nil {
+		return x.Lease
+	}
+	return ""
+}
+
+type ResumeJobResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Ended         *Pause                 `protobuf:"bytes,1,opt,name=ended,proto3" json:"ended,omitempty"` // unset if there was no pause
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResumeJobResponse) Reset() {
+	*x = ResumeJobResponse{}
+	mi := &file_coordd_v1_runs_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResumeJobResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResumeJobResponse) ProtoMessage() {}
+
+func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_v1_runs_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResumeJobResponse.ProtoReflect.Descriptor instead.
+func (*ResumeJobResponse) Descriptor() ([]byte, []int) {
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *ResumeJobResponse) GetEnded() *Pause {
+	if x != nil {
+		return x.Ended
+	}
+	return nil
+}
+
 var File_coordd_v1_runs_proto protoreflect.FileDescriptor
 
 const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\n" +
-	"\x14coordd/v1/runs.proto\x12\tcoordd.v1\x1a\x16coordd/v1/coordd.proto\"\xec\x02\n" +
+	"\x14coordd/v1/runs.proto\x12\tcoordd.v1\x1a\x16coordd/v1/coordd.proto\"\xe6\x02\n" +
 	"\x03Run\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
 	"\aoutcome\x18\x02 \x01(\x0e2\x15.coordd.v1.RunOutcomeR\aoutcome\x12\x14\n" +
@@ -1129,24 +1313,26 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\bprevious\x18\x06 \x01(\x0e2\x15.coordd.v1.RunOutcomeR\bprevious\x12+\n" +
 	"\x12started_at_unix_ms\x18\a \x01(\x03R\x0fstartedAtUnixMs\x12-\n" +
 	"\x13finished_at_unix_ms\x18\b \x01(\x03R\x10finishedAtUnixMs\x12\x1b\n" +
-	"\texit_code\x18\t \x01(\rR\bexitCode\x12\x1e\n" +
-	"\n" +
-	"checkpoint\x18\n" +
-	" \x01(\tR\n" +
-	"checkpoint\"\x8a\x03\n" +
+	"\texit_code\x18\t \x01(\rR\bexitCode\x12\x18\n" +
+	"\adropped\x18\n" +
+	" \x01(\bR\adropped\"Y\n" +
+	"\x05Pause\x12\x14\n" +
+	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\"\n" +
+	"\rsince_unix_ms\x18\x03 \x01(\x03R\vsinceUnixMs\"\x87\x03\n" +
 	"\x03Job\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x1a\n" +
 	"\bschedule\x18\x02 \x01(\tR\bschedule\x12\"\n" +
-	"\rsince_unix_ms\x18\x03 \x01(\x03R\vsinceUnixMs\x12%\n" +
-	"\x0eother_schedule\x18\x04 \x01(\tR\rotherSchedule\x12'\n" +
+	"\rsince_unix_ms\x18\x03 \x01(\x03R\vsinceUnixMs\x12&\n" +
+	"\x05pause\x18\x04 \x01(\v2\x10.coordd.v1.PauseR\x05pause\x12'\n" +
 	"\x10next_due_unix_ms\x18\x05 \x01(\x03R\rnextDueUnixMs\x12/\n" +
 	"\x14last_success_unix_ms\x18\x06 \x01(\x03R\x11lastSuccessUnixMs\x12\x18\n" +
 	"\aoverdue\x18\a \x01(\bR\aoverdue\x12&\n" +
-	"\x06recent\x18\b \x03(\v2\x0e.coordd.v1.RunR\x06recent\x12\x18\n" +
-	"\awarning\x18\t \x01(\tR\awarning\x12\x18\n" +
+	"\x06recent\x18\b \x03(\v2\x0e.coordd.v1.RunR\x06recent\x12\x1a\n" +
+	"\bwarnings\x18\t \x03(\tR\bwarnings\x12\x18\n" +
 	"\afailing\x18\n" +
 	" \x01(\bR\afailing\x120\n" +
-	"\x15due_at_change_unix_ms\x18\f \x01(\x03R\x11dueAtChangeUnixMsJ\x04\b\v\x10\f\"\x80\x01\n" +
+	"\x15due_at_change_unix_ms\x18\v \x01(\x03R\x11dueAtChangeUnixMs\"\x80\x01\n" +
 	"\x0fStartRunRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
@@ -1155,7 +1341,7 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\bno_retry\x18\x05 \x01(\bR\anoRetry\"N\n" +
 	"\x10StartRunResponse\x12\x18\n" +
 	"\astarted\x18\x01 \x01(\bR\astarted\x12 \n" +
-	"\x03run\x18\x02 \x01(\v2\x0e.coordd.v1.RunR\x03run\"\xd5\x01\n" +
+	"\x03run\x18\x02 \x01(\v2\x0e.coordd.v1.RunR\x03run\"\xcb\x01\n" +
 	"\x10FinishRunRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
@@ -1163,43 +1349,51 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\x05proof\x18\x04 \x01(\tR\x05proof\x12\x18\n" +
 	"\aattempt\x18\x05 \x01(\rR\aattempt\x12\x16\n" +
 	"\x06failed\x18\x06 \x01(\bR\x06failed\x12\x1b\n" +
-	"\texit_code\x18\a \x01(\rR\bexitCode\x12\x1e\n" +
-	"\n" +
-	"checkpoint\x18\b \x01(\tR\n" +
-	"checkpoint\"5\n" +
+	"\texit_code\x18\a \x01(\rR\bexitCode\x12\x14\n" +
+	"\x05pause\x18\b \x01(\tR\x05pause\"5\n" +
 	"\x11FinishRunResponse\x12 \n" +
-	"\x03run\x18\x01 \x01(\v2\x0e.coordd.v1.RunR\x03run\"}\n" +
+	"\x03run\x18\x01 \x01(\v2\x0e.coordd.v1.RunR\x03run\"e\n" +
 	"\x0fListRunsRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05after\x18\x03 \x01(\tR\x05after\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x16\n" +
-	"\x06recent\x18\x05 \x01(\bR\x06recent\"J\n" +
+	"\x05limit\x18\x04 \x01(\rR\x05limit\"r\n" +
 	"\x10ListRunsResponse\x12\"\n" +
 	"\x04runs\x18\x01 \x03(\v2\x0e.coordd.v1.RunR\x04runs\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\tR\x04next\"9\n" +
+	"\x04next\x18\x02 \x01(\tR\x04next\x12&\n" +
+	"\x05pause\x18\x03 \x01(\v2\x10.coordd.v1.PauseR\x05pause\"9\n" +
 	"\x0fClearRunRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\"4\n" +
 	"\x10ClearRunResponse\x12 \n" +
-	"\x03run\x18\x01 \x01(\v2\x0e.coordd.v1.RunR\x03run\"d\n" +
+	"\x03run\x18\x01 \x01(\v2\x0e.coordd.v1.RunR\x03run\"\xa1\x01\n" +
 	"\x12ScheduleJobRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x1a\n" +
 	"\bschedule\x18\x02 \x01(\tR\bschedule\x12\x1c\n" +
 	"\n" +
-	"at_unix_ms\x18\x03 \x01(\x03R\batUnixMs\"i\n" +
+	"at_unix_ms\x18\x03 \x01(\x03R\batUnixMs\x12\x1b\n" +
+	"\twaited_ms\x18\x04 \x01(\x03R\bwaitedMs\x12\x1e\n" +
+	"\n" +
+	"continuous\x18\x05 \x01(\bR\n" +
+	"continuous\"\x93\x01\n" +
 	"\x13ScheduleJobResponse\x12 \n" +
 	"\x03job\x18\x01 \x01(\v2\x0e.coordd.v1.JobR\x03job\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1e\n" +
-	"\vnow_unix_ms\x18\x03 \x01(\x03R\tnowUnixMs\")\n" +
+	"\vnow_unix_ms\x18\x03 \x01(\x03R\tnowUnixMs\x12(\n" +
+	"\askipped\x18\x04 \x01(\v2\x0e.coordd.v1.RunR\askipped\")\n" +
 	"\x0fListJobsRequest\x12\x16\n" +
-	"\x06prefix\x18\x01 \x01(\tR\x06prefix\"6\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\"^\n" +
 	"\x10ListJobsResponse\x12\"\n" +
-	"\x04jobs\x18\x01 \x03(\v2\x0e.coordd.v1.JobR\x04jobs\"(\n" +
+	"\x04jobs\x18\x01 \x03(\v2\x0e.coordd.v1.JobR\x04jobs\x12&\n" +
+	"\x05pause\x18\x02 \x01(\v2\x10.coordd.v1.PauseR\x05pause\"(\n" +
 	"\x10RemoveJobRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\"-\n" +
 	"\x11RemoveJobResponse\x12\x18\n" +
-	"\aremoved\x18\x01 \x01(\bR\aremoved*\xaa\x01\n" +
+	"\aremoved\x18\x01 \x01(\bR\aremoved\"(\n" +
+	"\x10ResumeJobRequest\x12\x14\n" +
+	"\x05lease\x18\x01 \x01(\tR\x05lease\";\n" +
+	"\x11ResumeJobResponse\x12&\n" +
+	"\x05ended\x18\x01 \x01(\v2\x10.coordd.v1.PauseR\x05ended*\xc3\x01\n" +
 	"\n" +
 	"RunOutcome\x12\x1b\n" +
 	"\x17RUN_OUTCOME_UNSPECIFIED\x10\x00\x12\x17\n" +
@@ -1207,7 +1401,8 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\x17RUN_OUTCOME_INTERRUPTED\x10\x02\x12\x16\n" +
 	"\x12RUN_OUTCOME_FAILED\x10\x03\x12\x19\n" +
 	"\x15RUN_OUTCOME_COMPLETED\x10\x04\x12\x16\n" +
-	"\x12RUN_OUTCOME_MISSED\x10\x052\xf8\x03\n" +
+	"\x12RUN_OUTCOME_MISSED\x10\x05\x12\x17\n" +
+	"\x13RUN_OUTCOME_CLEARED\x10\x062\xc0\x04\n" +
 	"\x04Runs\x12C\n" +
 	"\bStartRun\x12\x1a.coordd.v1.StartRunRequest\x1a\x1b.coordd.v1.StartRunResponse\x12F\n" +
 	"\tFinishRun\x12\x1b.coordd.v1.FinishRunRequest\x1a\x1c.coordd.v1.FinishRunResponse\x12C\n" +
@@ -1215,7 +1410,8 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\bClearRun\x12\x1a.coordd.v1.ClearRunRequest\x1a\x1b.coordd.v1.ClearRunResponse\x12L\n" +
 	"\vScheduleJob\x12\x1d.coordd.v1.ScheduleJobRequest\x1a\x1e.coordd.v1.ScheduleJobResponse\x12C\n" +
 	"\bListJobs\x12\x1a.coordd.v1.ListJobsRequest\x1a\x1b.coordd.v1.ListJobsResponse\x12F\n" +
-	"\tRemoveJob\x12\x1b.coordd.v1.RemoveJobRequest\x1a\x1c.coordd.v1.RemoveJobResponseB;Z9github.com/coordd/coordd/transport/api/coordd/v1;coorddv1b\x06proto3"
+	"\tRemoveJob\x12\x1b.coordd.v1.RemoveJobRequest\x1a\x1c.coordd.v1.RemoveJobResponse\x12F\n" +
+	"\tResumeJob\x12\x1b.coordd.v1.ResumeJobRequest\x1a\x1c.coordd.v1.ResumeJobResponseB;Z9github.com/coordd/coordd/transport/api/coordd/v1;coorddv1b\x06proto3"
 
 var (
 	file_coordd_v1_runs_proto_rawDescOnce sync.Once
@@ -1230,57 +1426,67 @@ func file_coordd_v1_runs_proto_rawDescGZIP() []byte {
 }
 
 var file_coordd_v1_runs_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_coordd_v1_runs_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_coordd_v1_runs_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_coordd_v1_runs_proto_goTypes = []any{
 	(RunOutcome)(0),             // 0: coordd.v1.RunOutcome
 	(*Run)(nil),                 // 1: coordd.v1.Run
-	(*Job)(nil),                 // 2: coordd.v1.Job
-	(*StartRunRequest)(nil),     // 3: coordd.v1.StartRunRequest
-	(*StartRunResponse)(nil),    // 4: coordd.v1.StartRunResponse
-	(*FinishRunRequest)(nil),    // 5: coordd.v1.FinishRunRequest
-	(*FinishRunResponse)(nil),   // 6: coordd.v1.FinishRunResponse
-	(*ListRunsRequest)(nil),     // 7: coordd.v1.ListRunsRequest
-	(*ListRunsResponse)(nil),    // 8: coordd.v1.ListRunsResponse
-	(*ClearRunRequest)(nil),     // 9: coordd.v1.ClearRunRequest
-	(*ClearRunResponse)(nil),    // 10: coordd.v1.ClearRunResponse
-	(*ScheduleJobRequest)(nil),  // 11: coordd.v1.ScheduleJobRequest
-	(*ScheduleJobResponse)(nil), // 12: coordd.v1.ScheduleJobResponse
-	(*ListJobsRequest)(nil),     // 13: coordd.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),    // 14: coordd.v1.ListJobsResponse
-	(*RemoveJobRequest)(nil),    // 15: coordd.v1.RemoveJobRequest
-	(*RemoveJobResponse)(nil),   // 16: coordd.v1.RemoveJobResponse
-	(*Owner)(nil),               // 17: coordd.v1.Owner
+	(*Pause)(nil),               // 2: coordd.v1.Pause
+	(*Job)(nil),                 // 3: coordd.v1.Job
+	(*StartRunRequest)(nil),     // 4: coordd.v1.StartRunRequest
+	(*StartRunResponse)(nil),    // 5: coordd.v1.StartRunResponse
+	(*FinishRunRequest)(nil),    // 6: coordd.v1.FinishRunRequest
+	(*FinishRunResponse)(nil),   // 7: coordd.v1.FinishRunResponse
+	(*ListRunsRequest)(nil),     // 8: coordd.v1.ListRunsRequest
+	(*ListRunsResponse)(nil),    // 9: coordd.v1.ListRunsResponse
+	(*ClearRunRequest)(nil),     // 10: coordd.v1.ClearRunRequest
+	(*ClearRunResponse)(nil),    // 11: coordd.v1.ClearRunResponse
+	(*ScheduleJobRequest)(nil),  // 12: coordd.v1.ScheduleJobRequest
+	(*ScheduleJobResponse)(nil), // 13: coordd.v1.ScheduleJobResponse
+	(*ListJobsRequest)(nil),     // 14: coordd.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),    // 15: coordd.v1.ListJobsResponse
+	(*RemoveJobRequest)(nil),    // 16: coordd.v1.RemoveJobRequest
+	(*RemoveJobResponse)(nil),   // 17: coordd.v1.RemoveJobResponse
+	(*ResumeJobRequest)(nil),    // 18: coordd.v1.ResumeJobRequest
+	(*ResumeJobResponse)(nil),   // 19: coordd.v1.ResumeJobResponse
+	(*Owner)(nil),               // 20: coordd.v1.Owner
 }
 var file_coordd_v1_runs_proto_depIdxs = []int32{
 	0,  // 0: coordd.v1.Run.outcome:type_name -> coordd.v1.RunOutcome
-	17, // 1: coordd.v1.Run.owner:type_name -> coordd.v1.Owner
+	20, // 1: coordd.v1.Run.owner:type_name -> coordd.v1.Owner
 	0,  // 2: coordd.v1.Run.previous:type_name -> coordd.v1.RunOutcome
-	1,  // 3: coordd.v1.Job.recent:type_name -> coordd.v1.Run
-	1,  // 4: coordd.v1.StartRunResponse.run:type_name -> coordd.v1.Run
-	1,  // 5: coordd.v1.FinishRunResponse.run:type_name -> coordd.v1.Run
-	1,  // 6: coordd.v1.ListRunsResponse.runs:type_name -> coordd.v1.Run
-	1,  // 7: coordd.v1.ClearRunResponse.run:type_name -> coordd.v1.Run
-	2,  // 8: coordd.v1.ScheduleJobResponse.job:type_name -> coordd.v1.Job
-	2,  // 9: coordd.v1.ListJobsResponse.jobs:type_name -> coordd.v1.Job
-	3,  // 10: coordd.v1.Runs.StartRun:input_type -> coordd.v1.StartRunRequest
-	5,  // 11: coordd.v1.Runs.FinishRun:input_type -> coordd.v1.FinishRunRequest
-	7,  // 12: coordd.v1.Runs.ListRuns:input_type -> coordd.v1.ListRunsRequest
-	9,  // 13: coordd.v1.Runs.ClearRun:input_type -> coordd.v1.ClearRunRequest
-	11, // 14: coordd.v1.Runs.ScheduleJob:input_type -> coordd.v1.ScheduleJobRequest
-	13, // 15: coordd.v1.Runs.ListJobs:input_type -> coordd.v1.ListJobsRequest
-	15, // 16: coordd.v1.Runs.RemoveJob:input_type -> coordd.v1.RemoveJobRequest
-	4,  // 17: coordd.v1.Runs.StartRun:output_type -> coordd.v1.StartRunResponse
-	6,  // 18: coordd.v1.Runs.FinishRun:output_type -> coordd.v1.FinishRunResponse
-	8,  // 19: coordd.v1.Runs.ListRuns:output_type -> coordd.v1.ListRunsResponse
-	10, // 20: coordd.v1.Runs.ClearRun:output_type -> coordd.v1.ClearRunResponse
-	12, // 21: coordd.v1.Runs.ScheduleJob:output_type -> coordd.v1.ScheduleJobResponse
-	14, // 22: coordd.v1.Runs.ListJobs:output_type -> coordd.v1.ListJobsResponse
-	16, // 23: coordd.v1.Runs.RemoveJob:output_type -> coordd.v1.RemoveJobResponse
-	17, // [17:24] is the sub-list for method output_type
-	10, // [10:17] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	2,  // 3: coordd.v1.Job.pause:type_name -> coordd.v1.Pause
+	1,  // 4: coordd.v1.Job.recent:type_name -> coordd.v1.Run
+	1,  // 5: coordd.v1.StartRunResponse.run:type_name -> coordd.v1.Run
+	1,  // 6: coordd.v1.FinishRunResponse.run:type_name -> coordd.v1.Run
+	1,  // 7: coordd.v1.ListRunsResponse.runs:type_name -> coordd.v1.Run
+	2,  // 8: coordd.v1.ListRunsResponse.pause:type_name -> coordd.v1.Pause
+	1,  // 9: coordd.v1.ClearRunResponse.run:type_name -> coordd.v1.Run
+	3,  // 10: coordd.v1.ScheduleJobResponse.job:type_name -> coordd.v1.Job
+	1,  // 11: coordd.v1.ScheduleJobResponse.skipped:type_name -> coordd.v1.Run
+	3,  // 12: coordd.v1.ListJobsResponse.jobs:type_name -> coordd.v1.Job
+	2,  // 13: coordd.v1.ListJobsResponse.pause:type_name -> coordd.v1.Pause
+	2,  // 14: coordd.v1.ResumeJobResponse.ended:type_name -> coordd.v1.Pause
+	4,  // 15: coordd.v1.Runs.StartRun:input_type -> coordd.v1.StartRunRequest
+	6,  // 16: coordd.v1.Runs.FinishRun:input_type -> coordd.v1.FinishRunRequest
+	8,  // 17: coordd.v1.Runs.ListRuns:input_type -> coordd.v1.ListRunsRequest
+	10, // 18: coordd.v1.Runs.ClearRun:input_type -> coordd.v1.ClearRunRequest
+	12, // 19: coordd.v1.Runs.ScheduleJob:input_type -> coordd.v1.ScheduleJobRequest
+	14, // 20: coordd.v1.Runs.ListJobs:input_type -> coordd.v1.ListJobsRequest
+	16, // 21: coordd.v1.Runs.RemoveJob:input_type -> coordd.v1.RemoveJobRequest
+	18, // 22: coordd.v1.Runs.ResumeJob:input_type -> coordd.v1.ResumeJobRequest
+	5,  // 23: coordd.v1.Runs.StartRun:output_type -> coordd.v1.StartRunResponse
+	7,  // 24: coordd.v1.Runs.FinishRun:output_type -> coordd.v1.FinishRunResponse
+	9,  // 25: coordd.v1.Runs.ListRuns:output_type -> coordd.v1.ListRunsResponse
+	11, // 26: coordd.v1.Runs.ClearRun:output_type -> coordd.v1.ClearRunResponse
+	13, // 27: coordd.v1.Runs.ScheduleJob:output_type -> coordd.v1.ScheduleJobResponse
+	15, // 28: coordd.v1.Runs.ListJobs:output_type -> coordd.v1.ListJobsResponse
+	17, // 29: coordd.v1.Runs.RemoveJob:output_type -> coordd.v1.RemoveJobResponse
+	19, // 30: coordd.v1.Runs.ResumeJob:output_type -> coordd.v1.ResumeJobResponse
+	23, // [23:31] is the sub-list for method output_type
+	15, // [15:23] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_coordd_v1_runs_proto_init() }
@@ -1295,7 +1501,7 @@ func file_coordd_v1_runs_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_v1_runs_proto_rawDesc), len(file_coordd_v1_runs_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   16,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -28,6 +28,7 @@ const (
 	Runs_ScheduleJob_FullMethodName = "/coordd.v1.Runs/ScheduleJob"
 	Runs_ListJobs_FullMethodName    = "/coordd.v1.Runs/ListJobs"
 	Runs_RemoveJob_FullMethodName   = "/coordd.v1.Runs/RemoveJob"
+	Runs_ResumeJob_FullMethodName   = "/coordd.v1.Runs/ResumeJob"
 )
 
 // RunsClient is the client API for Runs service.
@@ -37,15 +38,14 @@ const (
 // Runs is served by every node that reaches the arbiter. Without an arbiter, its calls are INVALID.
 type RunsClient interface {
 	// StartRun records a new attempt for a key, unless the key is completed. The caller must hold the
-	// lease. It is idempotent.
+	// lease. It is idempotent, and fails with PAUSED while the job needs an operator.
 	StartRun(ctx context.Context, in *StartRunRequest, opts ...grpc.CallOption) (*StartRunResponse, error)
 	// FinishRun records an attempt's result. Call it before the release. It is idempotent, and fails
 	// with NOT_HELD if a later attempt has started.
 	FinishRun(ctx context.Context, in *FinishRunRequest, opts ...grpc.CallOption) (*FinishRunResponse, error)
 	// ListRuns lists a job's runs, with the latest start first.
 	ListRuns(ctx context.Context, in *ListRunsRequest, opts ...grpc.CallOption) (*ListRunsResponse, error)
-	// ClearRun deletes a key's record, so that the key can run again. It fails with HELD while the
-	// attempt is running.
+	// ClearRun lets a key run again. It fails with HELD while the attempt is running.
 	ClearRun(ctx context.Context, in *ClearRunRequest, opts ...grpc.CallOption) (*ClearRunResponse, error)
 	// ScheduleJob records a job's schedule, so that missed times are reported, and returns the key that
 	// is due. Call it before each scheduled run. It is idempotent.
@@ -54,6 +54,8 @@ type RunsClient interface {
 	ListJobs(ctx context.Context, in *ListJobsRequest, opts ...grpc.CallOption) (*ListJobsResponse, error)
 	// RemoveJob removes a job from that list until it runs again. Its completed keys stay completed.
 	RemoveJob(ctx context.Context, in *RemoveJobRequest, opts ...grpc.CallOption) (*RemoveJobResponse, error)
+	// ResumeJob ends the pause of a job, or that of all jobs.
+	ResumeJob(ctx context.Context, in *ResumeJobRequest, opts ...grpc.CallOption) (*ResumeJobResponse, error)
 }
 
 type runsClient struct {
@@ -134,6 +136,16 @@ func (c *runsClient) RemoveJob(ctx context.Context, in *RemoveJobRequest, opts .
 	return out, nil
 }
 
+func (c *runsClient) ResumeJob(ctx context.Context, in *ResumeJobRequest, opts ...grpc.CallOption) (*ResumeJobResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ResumeJobResponse)
+	err := c.cc.Invoke(ctx, Runs_ResumeJob_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // RunsServer is the server API for Runs service.
 // All implementations must embed UnimplementedRunsServer
 // for forward compatibility.
@@ -141,15 +153,14 @@ func (c *runsClient) RemoveJob(ctx context.Context, in *RemoveJobRequest, opts .
 // Runs is served by every node that reaches the arbiter. Without an arbiter, its calls are INVALID.
 type RunsServer interface {
 	// StartRun records a new attempt for a key, unless the key is completed. The caller must hold the
-	// lease. It is idempotent.
+	// lease. It is idempotent, and fails with PAUSED while the job needs an operator.
 	StartRun(context.Context, *StartRunRequest) (*StartRunResponse, error)
 	// FinishRun records an attempt's result. Call it before the release. It is idempotent, and fails
 	// with NOT_HELD if a later attempt has started.
 	FinishRun(context.Context, *FinishRunRequest) (*FinishRunResponse, error)
 	// ListRuns lists a job's runs, with the latest start first.
 	ListRuns(context.Context, *ListRunsRequest) (*ListRunsResponse, error)
-	// ClearRun deletes a key's record, so that the key can run again. It fails with HELD while the
-	// attempt is running.
+	// ClearRun lets a key run again. It fails with HELD while the attempt is running.
 	ClearRun(context.Context, *ClearRunRequest) (*ClearRunResponse, error)
 	// ScheduleJob records a job's schedule, so that missed times are reported, and returns the key that
 	// is due. Call it before each scheduled run. It is idempotent.
@@ -158,6 +169,8 @@ type RunsServer interface {
 	ListJobs(context.Context, *ListJobsRequest) (*ListJobsResponse, error)
 	// RemoveJob removes a job from that list until it runs again. Its completed keys stay completed.
 	RemoveJob(context.Context, *RemoveJobRequest) (*RemoveJobResponse, error)
+	// ResumeJob ends the pause of a job, or that of all jobs.
+	ResumeJob(context.Context, *ResumeJobRequest) (*ResumeJobResponse, error)
 	mustEmbedUnimplementedRunsServer()
 }
 
@@ -188,6 +201,9 @@ func (UnimplementedRunsServer) ListJobs(context.Context, *ListJobsRequest) (*Lis
 }
 func (UnimplementedRunsServer) RemoveJob(context.Context, *RemoveJobRequest) (*RemoveJobResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveJob not implemented")
+}
+func (UnimplementedRunsServer) ResumeJob(context.Context, *ResumeJobRequest) (*ResumeJobResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ResumeJob not implemented")
 }
 func (UnimplementedRunsServer) mustEmbedUnimplementedRunsServer() {}
 func (UnimplementedRunsServer) testEmbeddedByValue()              {}
@@ -336,6 +352,24 @@ func _Runs_RemoveJob_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Runs_ResumeJob_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ResumeJobRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RunsServer).ResumeJob(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Runs_ResumeJob_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RunsServer).ResumeJob(ctx, req.(*ResumeJobRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Runs_ServiceDesc is the grpc.ServiceDesc for Runs service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -370,6 +404,10 @@ var Runs_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RemoveJob",
 			Handler:    _Runs_RemoveJob_Handler,
+		},
+		{
+			MethodName: "ResumeJob",
+			Handler:    _Runs_ResumeJob_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

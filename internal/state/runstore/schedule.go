@@ -1,0 +1,209 @@
+package runstore
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+)
+
+const (
+	// maxVersions limits a job's past schedules. The times that an earlier one missed are not listed.
+	maxVersions = 16
+	// maxFirstAge is the age up to which the first call of a new job runs the time that is due.
+	maxFirstAge = 24 * time.Hour
+)
+
+// schedules is a job's schedule and the earlier ones. The job is due at DueAtChange, and at each time of the current
+// schedule after Since. All times are in Unix milliseconds.
+type schedules struct {
+	Versions    []scheduleVersion `json:"schedules,omitempty"` // with the current one first
+	Since       int64             `json:"since,omitempty"`
+	DueAtChange int64             `json:"due_at_change,omitempty"`
+	ChangedAt   int64             `json:"changed,omitempty"`
+	Dropped     []int64           `json:"dropped,omitempty"` // the latest times that changes left out, latest first
+}
+
+// scheduleVersion is a schedule whose times after From, and up to Until, are listed. Versions overlap while
+// schedulers disagree.
+type scheduleVersion struct {
+	Expr  string `json:"expr"`
+	From  int64  `json:"from"`
+	Until int64  `json:"until,omitempty"` // 0 for the current one
+}
+
+// expr returns the current schedule, or "".
+func (h schedules) expr() string {
+	if len(h.Versions) == 0 {
+		return ""
+	}
+	return h.Versions[0].Expr
+}
+
+// set makes the requested schedule the current one. The rules are in docs/reference/schedules.md. A caller that runs
+// a single time may be late for it by up to maxAge.
+func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Duration, enabled rules.Set) {
+	s, old := req.Schedule, parse(h.expr())
+	if h.expr() == s.String() || old != nil && old.Equal(s, now) {
+		return
+	}
+	from := now.Add(-req.Waited)
+	if due := s.Due(from); !req.Continuous && from.Sub(due) <= maxAge || !enabled.On(rules.EditWaits) {
+		from = due.Add(-time.Millisecond)
+	}
+	var last, repeat time.Time
+	if old != nil {
+		last = runs.Job{Since: toTime(h.Since), DueAtChange: toTime(h.DueAtChange)}.Due(old, now)
+		h.Versions[0].Until = max(toMillis(now), toMillis(last))
+	}
+	if !last.IsZero() && enabled.On(rules.EditKeepsPeriod) {
+		repeat = inSamePeriod(last, old, s, now)
+	}
+	h.Since = max(toMillis(from), toMillis(last), toMillis(repeat))
+	h.DueAtChange, h.ChangedAt = toMillis(last), toMillis(now)
+
+	if passed := s.Latest(from); repeat.After(from) {
+		h.drop(repeat)
+	} else if old != nil && passed.After(cmp.Or(repeat, last, toTime(h.Versions[0].From))) {
+		h.drop(passed)
+		from = passed.Add(-time.Millisecond)
+	}
+	h.addVersion(s, from)
+}
+
+// inSamePeriod returns the first time of s after last, if it follows within half a period. It would repeat the work
+// of last. The period is the shortest of the intervals around that time and the current one of the old schedule.
+func inSamePeriod(last time.Time, old, s *runs.Schedule, now time.Time) time.Time {
+	first := s.Next(last)
+	period := min(old.Next(now).Sub(old.Latest(now)), first.Sub(s.Latest(last)), s.Next(first).Sub(first))
+	if first.Sub(last) > period/2 {
+		return time.Time{}
+	}
+	return first
+}
+
+func (h *schedules) drop(at time.Time) {
+	others := slices.DeleteFunc(h.Dropped, func(ms int64) bool { return ms == toMillis(at) })
+	h.Dropped = head(slices.Insert(others, 0, toMillis(at)), runs.MaxRecent)
+}
+
+// addVersion continues an earlier version of s if no time lies between them, because schedulers that disagree
+// replace each other's schedule at every call.
+func (h *schedules) addVersion(s *runs.Schedule, from time.Time) {
+	added := scheduleVersion{Expr: s.String(), From: toMillis(from)}
+	if i := slices.IndexFunc(h.Versions, func(v scheduleVersion) bool {
+		return v.Expr == added.Expr && s.Next(toTime(v.Until)).After(from)
+	}); i >= 0 {
+		added.From = min(added.From, h.Versions[i].From)
+		h.Versions = slices.Delete(h.Versions, i, i+1)
+	}
+	h.Versions = head(slices.Insert(h.Versions, 0, added), maxVersions)
+}
+
+// checkKey fails if the job has a schedule, and key is not a time of any version that has come.
+func (h schedules) checkKey(lease, key string, now time.Time) error {
+	current, at := parse(h.expr()), runs.ScheduledTime(key)
+	if current == nil {
+		return nil
+	}
+	for _, v := range h.Versions {
+		if s := parse(v.Expr); s != nil && s.Has(at) {
+			return runs.CheckDue(at, now)
+		}
+	}
+	return errs.Errorf(leases.ErrInvalid,
+		"key %q could repeat the work of job %q, which has the schedule %q; use a scheduled time such as %s, "+
+			"or start the key of an extra run with %q", key, lease, h.expr(), runs.ScheduledKey(current.Latest(now)),
+		runs.ManualPrefix)
+}
+
+// latestLate returns the last time that was due and should have started by now, or zero. s is the current schedule.
+func (h schedules) latestLate(s *runs.Schedule, now time.Time) time.Time {
+	if late := s.LatestLate(now); toMillis(late) > h.Since {
+		return late
+	}
+	if last := toTime(h.DueAtChange); now.Sub(last) >= runs.MaxLate {
+		return last
+	}
+	return time.Time{}
+}
+
+// addMissed appends the times after oldest, and up to newest, that are late or dropped and have no run among all. It
+// adds at most the latest limit times of each version.
+func (h schedules) addMissed(all []runs.Run, now, oldest, newest time.Time, limit int) []runs.Run {
+	listed := map[string]bool{}
+	for _, r := range all {
+		listed[r.Key] = true
+	}
+	for _, v := range h.Versions {
+		s := parse(v.Expr)
+		if s == nil {
+			continue
+		}
+		late, end := s.LatestLate(now), len(all)+limit
+		at := s.Latest(toTime(min(toMillis(newest), cmp.Or(v.Until, toMillis(now)))))
+		for ; toMillis(at) > v.From && at.After(oldest) && len(all) < end; at = s.Latest(at.Add(-time.Second)) {
+			r := runs.MissedRun(at)
+			r.Dropped = slices.Contains(h.Dropped, toMillis(at))
+			if !listed[r.Key] && (r.Dropped || !at.After(late)) {
+				all, listed[r.Key] = append(all, r), true
+			}
+		}
+	}
+	return all
+}
+
+// disagreement returns a warning while a scheduler may still have the previous schedule. That one would restore it
+// at its next time.
+func (h schedules) disagreement(lease string, now time.Time) []string {
+	if len(h.Versions) < 2 {
+		return nil
+	}
+	previous := h.Versions[1]
+	if s := parse(previous.Expr); s == nil || toMillis(s.LatestLate(now)) > previous.Until {
+		return nil
+	}
+	return []string{fmt.Sprintf("job %q has the schedule %q, but had %q until recently; give all of its schedulers "+
+		"the same one, which can have several expressions with a semicolon between them", lease, h.expr(), previous.Expr)}
+}
+
+// leftOut returns a warning about the time that the last change did not make due.
+func (h schedules) leftOut(req runs.ScheduleRequest, now time.Time) []string {
+	at := req.Schedule.Latest(toTime(h.Since))
+	var cause string
+	switch {
+	case len(h.Versions) == 1 && !req.Continuous && at.Equal(req.Schedule.Due(now)):
+		cause = "it is from before the job had a schedule"
+	case !slices.Contains(h.Dropped, toMillis(at)):
+		return nil
+	case h.DueAtChange == 0:
+		cause = "the schedule changed"
+	default:
+		cause = "the schedule changed after the time " + runs.ScheduledKey(toTime(h.DueAtChange))
+	}
+	return []string{fmt.Sprintf("job %q drops the time %s, because %s; to run it anyway, pass it as the key, "+
+		"as in coordd run %[1]q --once %[2]s -- COMMAND", req.Lease, runs.ScheduledKey(at), cause)}
+}
+
+// parse returns nil if there is no schedule, or this member lacks its time zone.
+func parse(expr string) *runs.Schedule {
+	s, _ := runs.ParseSchedule(expr)
+	return s
+}
+
+func toTime(ms int64) time.Time {
+	if ms == 0 {
+		return time.Time{}
+	}
+	return time.UnixMilli(ms).UTC()
+}
+
+func toMillis(t time.Time) int64 { return max(t.UnixMilli(), 0) }
+
+// head returns at most the first n elements of s.
+func head[T any](s []T, n int) []T { return s[:min(len(s), n)] }
