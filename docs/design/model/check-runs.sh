@@ -3,20 +3,38 @@
 . "$(dirname "$0")/runner.sh"
 
 rows='
--  | three holders of one key                              |
--  | the table is lost and recovered                       | -DLOSS
--  | the records alone are deleted                         | -DDELETE
--  | the records are restored                              | -DRESTORE
-W  | a retry completes                                     |
-I8 | a completed key starts again (O2)                     | -DM_NOSKIP
-I8 | a former holder starts (O2)                           | -DM_STARTFENCE
-I8 | a former holder records its result (O3)               | -DM_FINISHFENCE
-I8 | writes are not conditional (O4)                       | -DM_BLIND
-I8 | a recovery does not record the loss (O5)              | -DLOSS -DM_NOMARK
-I8 | missing records are trusted (O6)                      | -DDELETE -DM_NOUSED
-I8 | R is read before the record (O5)                      | -DLOSS -DM_ROOTFIRST
-I8 | versions below the floor are trusted (O9)             | -DRESTORE -DM_NOFLOOR
-I8 | the version is raised before the mark (O9)            | -DRESTORE -DM_RAISEFIRST
-I8 | a success is refused after its start was lost (O11)   | -DLOSS -DM_NEEDSTART
+-   | three holders and a clear                          | -DHOLDERS=3 -DCLEAR
+-   | retries, a duplicate and a clear                   | -DTRIES=2 -DDUPLICATE -DCLEAR
+-   | pauses, a duplicate and a clear                    | -DPAUSE -DDUPLICATE -DCLEAR
+-   | two recoveries and a clear                         | -DLOSS=2 -DCLEAR
+-   | the same for a scheduled time                      | -DLOSS=2 -DCLEAR -DSCHEDULED
+W   | a retry completes                                  | -DHOLDERS=3
+W   | a time is cleared after a recovery, and retried    | -DLOSS=1 -DCLEAR -DSCHEDULED -DONLY=21
+W   | a resumed job starts                               | -DPAUSE -DONLY=22
+W   | accepted: a duplicate start follows a clear        | -DDUPLICATE -DCLEAR -DONLY=23
+W   | accepted: a duplicate result pauses a resumed job  | -DDUPLICATE -DPAUSE -DONLY=24
+I8  | a start does not read the lease (O1)               | -DM_NOLEASE
+I8  | a completed key starts again (O2)                  | -DM_NOSKIP
+I8  | a former holder starts (O2)                        | -DM_STARTFENCE
+I8  | a former holder records its result (O3)            | -DM_FINISHFENCE
+I8  | a result is accepted without its start (O3)        | -DLOSS=1 -DM_NOSTART
+I8  | a cleared record accepts a result (O3)             | -DCLEAR -DM_CLEAREDRESULT
+I8  | writes are not conditional (O4)                    | -DM_BLIND
+I8  | a start ignores a lost R (O5)                      | -DLOSS=1 -DM_NOROOT
+I8  | R is read before the record (O5)                   | -DLOSS=1 -DM_ROOTFIRST
+I8  | a recovery does not pause runs (O5)                | -DLOSS=1 -DM_NOMARK
+I8  | a resume covers later recoveries (O5)              | -DLOSS=2 -DM_RESUMEALL
+I8  | a damaged bucket counts as empty (O5)              | -DLOSS=1 -DM_DAMAGED
+I8  | a bucket is reset before R is replaced (O5)        | -DLOSS=1 -DM_RESETFIRST
+I8  | a time before the recovery needs no clear (O5)     | -DLOSS=1 -DSCHEDULED -DM_NOCUTOFF
+I8  | a clear from before the recovery counts (O5)       | -DLOSS=1 -DSCHEDULED -DCLEAR -DM_OLDCLEAR
+I10 | a paused job starts (O5)                           | -DPAUSE -DM_NOPAUSE
+I10 | the job register is read before the record (O5)    | -DPAUSE -DM_JOBFIRST
+I10 | a damaged job register counts as empty (O5)        | -DPAUSE -DM_JOBDAMAGED
+I10 | the result is written before the pause (O5)        | -DPAUSE -DM_RESULTFIRST
+I10 | a repeated result pauses the job again (O5)        | -DPAUSE -DDUPLICATE -DM_REPAUSE
+I8  | a clear deletes the record (O6)                    | -DCLEAR -DM_DELETE
+I8  | a token reuses a number after a clear (O6)         | -DCLEAR -DTRIES=2 -DDUPLICATE -DM_RENUMBER
+I8  | a running attempt is cleared (O6)                  | -DCLEAR -DM_CLEARHELD
 '
-check runs.pml "$rows"
+check runs.pml "$rows" -E

@@ -18,7 +18,7 @@ check() {
     local options=-O0 width=24 found=error verdict='as expected'
     case $want in
       -) options=-O2 ;; # an exhaustive search repays the compile time
-      I?) flags="$flags -DONLY=${want#I}" ;;
+      I*) flags="$flags -DONLY=${want#I}" ;;
       W) [[ $flags = *-DONLY* ]] || flags="$flags -DONLY=9" ;;
     esac
     [[ $label = *large* ]] && options='-O2 -DHC4' width=29

@@ -1,137 +1,296 @@
-/* Run records (protocol section 10): one key, and three holders with increasing tokens. A holder can
-   pause for any time at any step, so a conditional write can land long after its lease has ended.
-   I8: only the latest attempt completes the key, none starts afterwards, and tokens increase. */
+/* Run records (protocol section 10): one key, and holders with increasing tokens. Any step can be
+   delayed forever, so a conditional write can land long after its lease has ended.
+
+   CLEAR      an operator clears the key once
+   PAUSE      results may carry a pause reason, and an operator resumes the job once
+   DUPLICATE  one request is delivered twice
+   LOSS=n     the record is lost n times, each followed by a recovery
+   SCHEDULED  the key is a scheduled time before every recovery */
 #ifndef ONLY
 #define ONLY 0
 #endif
+#ifndef HOLDERS
+#define HOLDERS 2
+#endif
+#ifndef TRIES /* starts per holder */
+#define TRIES 1
+#endif
 #define CHECK(i, ok) assert((ONLY != 0 && ONLY != i) || (ok))
+#define WITNESS(i, reached) assert(ONLY != i || !(reached))
 
-mtype = { none, started, failed, completed };
+mtype = { none, started, failed, completed, cleared };
+
+/* The bucket. stamp is the time of the start or clear, as the number of recoveries before it. */
 mtype outcome = none;
-byte token, version, nonce, writes; /* the register */
-byte holder, latest; /* the lease's token, and that of the latest attempt that started */
-bool done;
-bool gone, marked; /* the table was replaced; a recovery has recorded that in R */
+byte token, number, stamp, version;
+bool damaged;
 
-#ifdef LOSS /* Nobody accepts the loss, because that allows a completed key to run again. */
-active proctype operator() {
-  atomic { outcome = none; token = 0; version = 100; gone = true }; /* no earlier version matches */
-#ifndef M_NOMARK
-  marked = true;
-#endif
-  gone = false
-}
-#endif
+bool paused, jobDamaged; /* the job register */
+bool rootLost;           /* R is missing or below its floor */
+byte runsLost, resumed;  /* in R, and in the cluster's register */
+byte issued, holder;     /* the last token, and the one that holds the lease */
 
-bool used; /* the mark of O6 */
-#ifdef DELETE /* A deletion before the mark loses no result, and is not detected. */
-active proctype accident() { end: atomic { used -> outcome = none; token = 0; version = 100 } }
-#endif
+/* History, which only the assertions read. An attempt's ID is the version that its start wrote. */
+byte latest, latestToken; /* the last attempt that started; a clear resets latest */
+bool done;                /* the key was completed, and not cleared since */
+bool unsaved, jobResumed; /* a result with a pause reason was recorded; the job was resumed */
+bool rolledBack;
+byte losses, accepted;    /* accepted counts the losses before the last resume */
 
-/* O9. The floor is shared at once: the rule covers only writes that the starting member knows of. */
-byte floor;
-bool lost; /* in the job's mark */
-#define RAISE floor = (version > floor -> version : floor)
-#ifdef RESTORE /* The register returns to any earlier state. That outlasts a request, so no earlier write matches. */
-active proctype restore() {
-  mtype o; byte t, v;
-  atomic { o = outcome; t = token; v = version };
-  atomic { outcome = o; token = t; version = v; nonce = 100 }
-}
+#ifdef SCHEDULED
+#define MAY_REPEAT false
+#else
+#define MAY_REPEAT (losses > 0 && accepted == losses)
 #endif
 
 #ifdef M_BLIND
 #define UNCHANGED true
 #else
-#define UNCHANGED (version == v && nonce == n)
+#define UNCHANGED (version == v) /* O4 */
 #endif
-#define WRITTEN version++; writes++; nonce = writes; RAISE
+
+#define LOCALS mtype o; byte t, n, s, v, epoch
+#define FORGET o = 0; t = 0; n = 0; s = 0; v = 0; epoch = 0 /* merges equivalent states */
 
 inline read() {
-  atomic { o = outcome; t = token; v = version; n = nonce; f = floor };
-#if defined(RESTORE) && !defined(M_NOFLOOR)
-  if
-  :: v < f ->
-#ifndef M_RAISEFIRST
-     lost = true;
+  atomic {
+#ifndef M_DAMAGED
+    !damaged;
 #endif
-     atomic { if :: UNCHANGED -> version = f; WRITTEN :: else fi };
-     lost = true; goto end
-  :: else
-  fi
+    o = outcome; t = token; n = number; s = stamp; v = version
+  }
+}
+
+/* O5. A request that fails has no further effect, so the model blocks it. */
+inline checkCluster() {
+  atomic {
+#ifndef M_NOROOT
+    !rootLost;
+#endif
+    epoch = runsLost
+  };
+#ifdef M_RESUMEALL
+  epoch == 0 || resumed > 0
+#else
+  resumed >= epoch
 #endif
 }
 
-active [3] proctype job() {
-  byte me, t, v, n, f;
-  mtype o;
-  atomic { holder++; me = holder }; /* the grant, and the read of O1 */
-start:
+inline checkJob() {
+#if defined(M_NOPAUSE)
+  skip
+#elif defined(M_JOBDAMAGED)
+  !paused
+#else
+  !paused && !jobDamaged
+#endif
+}
+
+/* Sets attempt and id if it starts an attempt. */
+inline start() {
+#ifndef M_NOLEASE
+  atomic { holder == me; held = true }; /* O1 */
+#else
+  held = (holder == me);
+#endif
+  do
+  ::
 #ifdef M_ROOTFIRST
-  if :: gone || marked -> goto end :: else fi;
+     checkCluster();
 #endif
-  read();
-#ifndef M_ROOTFIRST
-  if :: gone || marked -> goto end :: else fi; /* O5 */
+#ifdef M_JOBFIRST
+     checkJob();
 #endif
-  if :: lost -> goto end :: else fi; /* O9 */
-#ifndef M_NOUSED
-  if :: o == none && used -> goto end :: else fi; /* O6 */
-#endif
-  if
+     read();
+     if /* O2 */
+     :: o == started && t == me -> break
 #ifndef M_NOSKIP
-  :: o == completed -> goto end
+     :: o == completed -> break
 #endif
 #ifndef M_STARTFENCE
-  :: o != completed && t > me -> goto end
+     :: t > me -> break
 #endif
-  :: else
-  fi;
-  atomic {
-    if
-    :: UNCHANGED ->
-       CHECK(8, !done && latest < me);
-       outcome = started; token = me; WRITTEN; latest = me
-    :: else -> goto start
-    fi
-  };
-  if :: goto end /* crash */ :: skip fi;
-  used = true;
-finish:
-  read();
-#ifndef M_FINISHFENCE
-  if
-  :: t != me ->
-#ifdef LOSS
-     !gone; /* the member retries until it can read R */
-#endif
-#ifndef M_NEEDSTART
-     if
-     :: t < me && o != completed && (marked || lost) -> /* O11 */
-        atomic { if :: UNCHANGED -> outcome = completed; token = me; WRITTEN; done = true :: else fi };
-        goto finish
      :: else
      fi;
+#if defined(LOSS) && !defined(M_ROOTFIRST)
+     checkCluster();
 #endif
-#ifdef LOSS
-     CHECK(8, latest != me || done); /* otherwise the key would run again once the loss is accepted */
+#if defined(PAUSE) && !defined(M_JOBFIRST)
+     checkJob();
 #endif
-     goto end
-  :: else
-  fi;
+#if defined(M_OLDCLEAR)
+     s >= epoch || o == cleared;
+#elif defined(SCHEDULED) && !defined(M_NOCUTOFF)
+     s >= epoch;
 #endif
-  if :: o == completed && t == me -> goto end :: else fi;
+     atomic {
+       if
+       :: UNCHANGED ->
+          CHECK(8, held && (!done || MAY_REPEAT) && (latestToken <= me || accepted > 0));
+          CHECK(10, !unsaved || jobResumed);
+          WITNESS(21, o == failed && epoch > 0);
+          WITNESS(22, unsaved);
+          WITNESS(23, o == cleared && t == me && holder != me && copy);
+#ifdef M_RENUMBER
+          attempt = (o == cleared -> 1 : n + 1);
+#else
+          attempt = (o == cleared && t != me -> 1 : n + 1); /* O6 */
+#endif
+          outcome = started; token = me; number = attempt; stamp = epoch; version++;
+          id = version; latest = id; latestToken = me;
+          FORGET; break
+       :: else -> FORGET
+       fi
+     }
+  od
+}
+
+#if defined(M_FINISHFENCE)
+#define ACCEPTS (o == started)
+#elif defined(M_CLEAREDRESULT)
+#define ACCEPTS ((o == started || o == cleared) && t == me && n == attempt)
+#elif defined(M_NOSTART)
+#define ACCEPTS (o == none || o == started && t == me && n == attempt)
+#else
+#define ACCEPTS (o == started && t == me && n == attempt) /* O3 */
+#endif
+
+inline pause() {
   atomic {
     if
-    :: UNCHANGED -> outcome = failed; WRITTEN
-    :: UNCHANGED ->
-       CHECK(8, latest == me || lost); /* a rollback may have removed a later start */
-       outcome = completed; WRITTEN; done = true;
-#if ONLY == 9
-       assert(me != 3 || version < 4) /* witness: a retry completes */
-#endif
-    :: else -> goto finish
+    :: reason ->
+       CHECK(10, o == started);
+       WITNESS(24, unsaved && jobResumed && outcome == completed && token == me);
+       paused = true
+    :: else
     fi
-  };
-end:
+  }
 }
+
+inline finish() {
+  do
+  :: read();
+#ifdef M_REPAUSE
+     pause();
+#endif
+     if :: !ACCEPTS -> break :: else fi;
+#if defined(PAUSE) && !defined(M_RESULTFIRST)
+     pause();
+#endif
+     atomic {
+       if
+       :: UNCHANGED ->
+          CHECK(8, latest == id || rolledBack || accepted > 0);
+          WITNESS(9, result == completed && attempt == 3);
+          outcome = result; version++;
+          done = done || result == completed; unsaved = unsaved || reason;
+          FORGET; break
+       :: else -> FORGET
+       fi
+     }
+  od;
+#ifdef M_RESULTFIRST
+  paused = paused || reason
+#endif
+}
+
+/* A second copy of a request. Nobody receives its response. */
+proctype duplicate(byte me, attempt, id, result; bool reason) {
+  LOCALS;
+  bool held, copy = true;
+  if :: attempt == 0 -> start() :: else -> finish() fi
+}
+
+bool duplicated;
+inline send() {
+  if
+#ifdef DUPLICATE
+  :: !duplicated -> duplicated = true; run duplicate(me, attempt, id, result, reason)
+#endif
+  :: skip
+  fi
+}
+
+active [HOLDERS] proctype job() {
+  LOCALS;
+  byte me, attempt, id, result, tries;
+  bool reason, held, copy;
+  atomic { issued == _pid; issued++; me = issued; holder = me };
+  do
+  :: atomic {
+       FORGET; attempt = 0; id = 0; result = 0; reason = false; held = false;
+       tries < TRIES; tries++; send()
+     };
+     start();
+     if
+     :: atomic {
+          attempt > 0;
+          if :: result = completed :: result = failed fi;
+#ifdef PAUSE
+          if :: reason = true :: skip fi;
+#endif
+          send()
+        };
+        finish()
+     :: else
+     fi
+  od
+}
+
+#ifdef CLEAR
+active proctype clear() { /* O6 */
+  LOCALS;
+  read();
+#ifndef M_CLEARHELD
+  o != started || holder != t;
+#endif
+  atomic {
+    UNCHANGED;
+    CHECK(8, outcome != started || holder != token);
+    outcome = cleared; stamp = runsLost; version++;
+#ifdef M_DELETE
+    outcome = none; token = 0; number = 0;
+#endif
+    done = false; latest = 0; FORGET
+  }
+}
+#endif
+
+#ifdef PAUSE
+active proctype resumeJob() {
+  if :: atomic { paused = false; jobDamaged = true } :: skip fi;
+  atomic { paused || jobDamaged; paused = false; jobDamaged = false; jobResumed = true }
+}
+#endif
+
+#ifdef LOSS
+/* A loss outlasts a request, so no write that was prepared before it matches afterwards. */
+active proctype loseAndRecover() {
+  LOCALS;
+  do
+  :: losses < LOSS;
+     if
+     :: o = none
+     :: read() /* a backup */
+     fi;
+     atomic {
+       if
+       :: rootLost = true; rolledBack = rolledBack || o != none /* the store is wiped or restored */
+       :: o == none -> damaged = true
+       fi;
+       outcome = o; token = t; number = n; stamp = s; version++; losses++; FORGET
+     };
+#ifdef M_RESETFIRST
+     damaged = false;
+#endif
+     atomic {
+#ifndef M_NOMARK
+       runsLost++;
+#endif
+       rootLost = false
+     };
+     damaged = false;
+     atomic { resumed = runsLost; accepted = losses }
+  od
+}
+#endif
