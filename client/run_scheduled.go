@@ -18,6 +18,9 @@ func (c *Client) RunScheduled(
 	ctx context.Context, name string, s *runs.Schedule, f func(context.Context, runs.Run) error, opts ...LeaseOption,
 ) (run runs.Run, ran bool, err error) {
 	started := time.Now()
+	if warning := s.ZoneWarning(started, false); warning != "" {
+		c.log.Warn("check the job's schedule", "lease", name, "err", warning)
+	}
 	key, job, err := c.DueKey(ctx, name, s, started)
 	if err != nil {
 		return run, false, err

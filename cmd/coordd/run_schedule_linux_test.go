@@ -34,6 +34,7 @@ func TestRunSchedule(t *testing.T) {
 
 	// With no further flags, a call outlasts an outage, and stands by while another site has the lease.
 	first := start("Pacific/Kiritimati", nightly, "exec sleep 60")
+	first.waitOutput("ignores TZ=Pacific/Kiritimati", time.Minute)
 	first.waitOutput("retrying", time.Minute)
 	launch(t, "dev", "--listen", addr)
 	first.waitOutput("billing "+key+", attempt 1", time.Minute)
@@ -69,7 +70,7 @@ func TestDocumentedSchedules(t *testing.T) {
 		t.Fatal(err)
 	}
 	recipe := regexp.MustCompile(
-		`(?m)^(?:ExecStart=|(?:[*/\d]+ ){5})?(coordd (?:cron|run) billing .*'0 2 \* \* \*' -- \S+bill)$`,
+		`(?m)^(?:ExecStart=|(?:[*/\d]+ ){5})?(coordd (?:cron|run) billing .*'0 2 \* \* \*' -- (?:sh -c )?\S+bill'?)$`,
 	)
 	for i, c := range []struct {
 		file    string
@@ -85,10 +86,15 @@ func TestDocumentedSchedules(t *testing.T) {
 			}
 			line := strings.NewReplacer("billing", fmt.Sprintf("billing%d-%d", i, n),
 				"/usr/local/bin/bill", bill).Replace(m[1])
+			crontab := strings.HasPrefix(m[0], "*")
+			if crontab { // the skipped call must neither empty the file nor send it
+				line = strings.Replace(line, bill, bill+" > out && cat out", 1)
+			}
 			var output string
 			for range 2 {
 				cmd := exec.Command("/bin/sh", "-c", "exec "+line)
-				cmd.Dir, cmd.Env = dir, []string{"PATH=" + filepath.Dir(binary(t)), "COORDD_ADDR=" + addr}
+				cmd.Dir = dir
+				cmd.Env = []string{"PATH=" + filepath.Dir(binary(t)) + ":/usr/bin:/bin", "COORDD_ADDR=" + addr}
 				p := startProcess(t, cmd)
 				if strings.HasPrefix(line, "coordd cron") {
 					p.waitOutput("T02:00:00Z", time.Minute)
@@ -98,6 +104,9 @@ func TestDocumentedSchedules(t *testing.T) {
 					t.Errorf("%s: %s exited with %d", c.file, line, code)
 				}
 				output += p.out.String()
+			}
+			if crontab && readText(t, filepath.Join(dir, "out")) == "" {
+				t.Errorf("%s: %s emptied its output file", c.file, line)
 			}
 			if strings.HasPrefix(line, "coordd run") && strings.Count(output, "billed") != 1 ||
 				strings.Contains(line, "--quiet") && strings.Contains(output, "coordd:") {

@@ -1,15 +1,13 @@
 package runs
 
 import (
-	"errors"
 	"fmt"
+	"os"
+	"slices"
 	"sort"
-	"strings"
 	"time"
 
 	cron "github.com/netresearch/go-cron"
-
-	"github.com/coordd/coordd/leases"
 )
 
 const (
@@ -24,80 +22,84 @@ const (
 	everyHour   = 1<<24 - 1
 )
 
-var parser = cron.MustNewParser(cron.SecondOptional | cron.Minute | cron.Hour | cron.Dom | cron.Month | cron.Dow |
-	cron.Descriptor | cron.DowOrDom).WithMaxSearchYears(searchYears)
-
 // Schedule is a sequence of times, each of which is the key of one run. It is immutable. Use
 // ParseSchedule to create one.
 //
 // As in crontab, a time that daylight saving skips is due at the change, and a time that it repeats is
-// due the first time. A schedule that includes every hour runs in both repeated hours.
+// due the first time. An expression that includes every hour runs in both repeated hours.
 type Schedule struct {
-	expr string
-	zone *time.Location
-	spec *cron.SpecSchedule // in UTC, because the parser skips and repeats times when a zone's offset changes
+	expr    string
+	parts   []expression
+	warning string
+	zone    *time.Location // of the first expression, for Covers
 }
 
-// ParseSchedule parses a crontab expression such as "0 2 * * *" or "@daily". A sixth field, at the
-// start, gives seconds. Times are in UTC unless the expression starts with a zone, as in
-// "CRON_TZ=Europe/Berlin 0 2 * * *". The error is a *leases.InvalidError.
-func ParseSchedule(expr string) (*Schedule, error) {
-	s := &Schedule{expr: strings.Join(strings.Fields(expr), " ")}
-	if err := s.parse(); err != nil {
-		want := fmt.Sprintf(`a crontab expression such as "0 2 * * *" or "CRON_TZ=Europe/Berlin 0 2 * * *" (%v)`, err)
-		return nil, &leases.InvalidError{Field: "schedule", Value: fmt.Sprintf("%.80s", expr), Want: want}
-	}
-	return s, nil
-}
-
-func (s *Schedule) parse() error {
-	expr := s.expr
-	if len(expr) > MaxSchedule {
-		return fmt.Errorf("it has more than %d bytes", MaxSchedule)
-	}
-	if !strings.HasPrefix(expr, "CRON_TZ=") && !strings.HasPrefix(expr, "TZ=") {
-		expr = "CRON_TZ=UTC " + expr
-	}
-	parsed, err := parser.Parse(expr)
-	if err != nil {
-		return err
-	}
-	spec, ok := parsed.(*cron.SpecSchedule)
-	switch {
-	case !ok:
-		return errors.New("it has no fixed times")
-	case spec.Location == time.Local:
-		return errors.New("the local zone differs between hosts")
-	}
-	s.spec, s.zone, spec.Location = spec, spec.Location, time.UTC
-	if spec.Next(time.Unix(0, 0)).IsZero() {
-		return errors.New("it names no date that exists")
-	}
-	return nil
+// expression is one of the crontab expressions of a schedule.
+type expression struct {
+	spec      *cron.SpecSchedule // in UTC, because the parser skips and repeats times when a zone's offset changes
+	zone      *time.Location
+	zoneGiven bool
 }
 
 // String returns the expression.
 func (s *Schedule) String() string { return s.expr }
 
-// Next returns the first scheduled time after t, in UTC.
-func (s *Schedule) Next(t time.Time) time.Time {
-	if s.spec.Hour&everyHour == everyHour {
-		return s.nextInAnyHour(t)
+// Warning says why the expression may mean other times than it seems to, and what to write. It is usually empty.
+func (s *Schedule) Warning() string { return s.warning }
+
+// ZoneWarning returns a warning if an expression names no zone, and would have other times in the zone of the
+// variable CRON_TZ or TZ. If host is true, it also checks a local zone that no variable sets. now must be local.
+func (s *Schedule) ZoneWarning(now time.Time, host bool) string {
+	zone, source := now.Location(), "this host's time zone"
+	if name := os.Getenv("CRON_TZ"); name != "" {
+		zone, _ = time.LoadLocation(name) // an unknown zone always gets the warning
+		source = "CRON_TZ=" + name
+	} else if name := os.Getenv("TZ"); name != "" {
+		source = "TZ=" + name
+	} else if !host {
+		return ""
 	}
-	for wall := t.UTC().Add(s.offset(t)); ; {
-		wall = s.spec.Next(wall)
-		if at := s.reached(wall); at.After(t) || wall.IsZero() {
+	local := &Schedule{parts: slices.Clone(s.parts)}
+	for i, e := range local.parts {
+		if !e.zoneGiven {
+			local.parts[i].zone = zone
+		}
+	}
+	// Some zones differ from UTC only in summer.
+	if s.parts[0].zoneGiven || zone != nil && s.Equal(local, now) && s.Equal(local, now.AddDate(0, 6, 0)) {
+		return ""
+	}
+	return fmt.Sprintf("schedule %q is in UTC and ignores %s; start it with CRON_TZ=ZONE or CRON_TZ=UTC", s, source)
+}
+
+// Next returns the first scheduled time after t, in UTC.
+func (s *Schedule) Next(t time.Time) (first time.Time) {
+	for i, e := range s.parts {
+		if at := e.next(t); i == 0 || at.Before(first) {
+			first = at
+		}
+	}
+	return first
+}
+
+func (e expression) next(t time.Time) time.Time {
+	if e.spec.Hour&everyHour == everyHour {
+		return e.nextInAnyHour(t)
+	}
+	for wall := t.UTC().Add(e.offset(t)); ; {
+		wall = e.spec.Next(wall)
+		if at := e.reached(wall); at.After(t) || wall.IsZero() {
 			return at
 		}
 	}
 }
 
 // nextInAnyHour searches each period in which the zone's offset is constant.
-func (s *Schedule) nextInAnyHour(t time.Time) time.Time {
+func (e expression) nextInAnyHour(t time.Time) time.Time {
 	for from := t.UTC().Truncate(time.Second).Add(time.Second); ; {
-		offset := s.offset(from)
-		at := s.spec.Next(from.Add(offset - time.Second)).Add(-offset)
-		_, end := from.In(s.zone).ZoneBounds()
+		offset := e.offset(from)
+		at := e.spec.Next(from.Add(offset - time.Second)).Add(-offset)
+		_, end := from.In(e.zone).ZoneBounds()
 		if !end.IsZero() && !end.After(from) { // ZoneBounds omits the last day of a leap year
 			end = from.Add(24 * time.Hour)
 		}
@@ -108,20 +110,20 @@ func (s *Schedule) nextInAnyHour(t time.Time) time.Time {
 	}
 }
 
-func (s *Schedule) offset(t time.Time) time.Duration {
-	_, seconds := t.In(s.zone).Zone()
+func (e expression) offset(t time.Time) time.Duration {
+	_, seconds := t.In(e.zone).Zone()
 	return time.Duration(seconds) * time.Second
 }
 
 // reached returns when the zone's clocks first show wall, which is given as UTC, or a later time.
-func (s *Schedule) reached(wall time.Time) time.Time {
-	before, after := s.offset(wall.Add(-24*time.Hour)), s.offset(wall.Add(24*time.Hour))
+func (e expression) reached(wall time.Time) time.Time {
+	before, after := e.offset(wall.Add(-24*time.Hour)), e.offset(wall.Add(24*time.Hour))
 	for _, offset := range []time.Duration{before, after} {
-		if at := wall.Add(-offset); s.offset(at) == offset {
+		if at := wall.Add(-offset); e.offset(at) == offset {
 			return at
 		}
 	}
-	change, _ := wall.Add(-before).In(s.zone).ZoneBounds()
+	change, _ := wall.Add(-before).In(e.zone).ZoneBounds()
 	return change.UTC()
 }
 

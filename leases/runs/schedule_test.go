@@ -35,6 +35,11 @@ func TestNext(t *testing.T) {
 		{"TZ=Asia/Kolkata 0 * * * *", "2026-01-01 00:00:00", "01-01 00:30, 01-01 01:30"},
 		{"TZ=Africa/Cairo 0 * * * FRI", "2027-04-29 00:00:00", "04-29 22:00, 04-29 23:00"}, // it skips midnight
 		{"TZ=Europe/Berlin 0 * 1 7 *", "2040-12-31 12:00:00", "06-30 22:00"},
+		{"30 14 * * *; 0 9 * * *;0 9 1 * *", "2026-01-01 00:00:00", "01-01 09:00, 01-01 14:30, 01-02 09:00"},
+		{"0 1 * * *; TZ=Asia/Tokyo 0 11 * * *; @daily", "2026-01-01 00:00:00", "01-01 01:00, 01-01 02:00, 01-01 15:00"},
+		{"0 0 L * *", "2028-01-01 00:00:00", "01-31 00:00, 02-29 00:00"},
+		{"0 0 L-2,3W * *", "2026-01-01 00:00:00", "01-02 00:00, 01-29 00:00"},
+		{"0 0 ? * THU#1,FRIL", "2026-01-01 00:00:00", "01-30 00:00, 02-05 00:00"},
 		// Berlin skips 02:00 to 03:00 at 01:00 UTC on March 29, and repeats it at 01:00 UTC on October 25.
 		{"CRON_TZ=Europe/Berlin 30 2 * * *", "2026-03-28 00:00:00", "03-28 01:30, 03-29 01:00, 03-30 00:30"},
 		{"CRON_TZ=Europe/Berlin 30 2 * * *", "2026-10-24 00:00:00", "10-24 00:30, 10-25 00:30, 10-26 01:30"},
@@ -86,6 +91,8 @@ func TestDue(t *testing.T) {
 		{"*/4 * * * * *", "2026-12-25 00:00:02", "2026-12-25T00:00:00Z"},
 		{"*/4 * * * * *", "2026-12-25 00:00:03", "2026-12-25T00:00:04Z"},
 		{"TZ=Europe/Berlin * * * * 5-8 *", "2027-04-01 00:00:00", "2026-08-31T21:59:59Z"}, // after millions of others
+		{"0 9 * * *; 30 14 * * *", "2026-12-25 08:00:00", "2026-12-24T14:30:00Z"},
+		{"0 0 * 2,4 MON#5", "2029-04-01 00:00:00", "2024-04-29T00:00:00Z"},
 		{"0 0 29 2 *", "2027-12-25 00:00:00", "2024-02-29T00:00:00Z"},
 	} {
 		if got := ScheduledKey(mustParse(t, tt.expr).Due(at(tt.now))); got != tt.want {
@@ -94,13 +101,82 @@ func TestDue(t *testing.T) {
 	}
 }
 
-func TestInvalidSchedules(t *testing.T) {
-	for _, expr := range []string{
-		"", "* * * *", "60 * * * *", "0 0 30 2 *", "@every 1h", "@reboot", "TZ=Local 0 2 * * *", "TZ=Mars 0 2 * * *",
-		"TZ=UTC", "H * * * *",
+func TestEquivalentExpressions(t *testing.T) {
+	for _, tt := range [][2]string{
+		{"*/60 */24 * * *", "@midnight"},
+		{"0 0 1 */12 ?", "@yearly"},
+		{"*/90,50/10,5-6/2 * * * *", "0,5,50 * * * *"},
+		{"0 0 * jul-Aug/2 5-7", "0 0 * 7 FRI-SUN"},
+		{"0 0 * * MON/2", "0 0 * * 1,3,5"},
+		{"0 0 * * 1-7/2", "0 0 * * 0,1,3,5"},
+		{"0 0 */1 * 1", "0 0 * * 1"},
+		{"0 0 1 * */7", "@monthly; @weekly"},
+		{"0 0 * * 5L", "0 0 0 ? * FRI#L"},
 	} {
-		if _, err := ParseSchedule(expr); !errors.Is(err, leases.ErrInvalid) {
-			t.Errorf("%q: got %v, want an invalid schedule", expr, err)
+		if !mustParse(t, tt[0]).Equal(mustParse(t, tt[1]), at("2026-01-01 00:00:00")) {
+			t.Errorf("%q differs from %q", tt[0], tt[1])
+		}
+	}
+}
+
+func TestInvalidSchedules(t *testing.T) {
+	for want, exprs := range map[string][]string{
+		"fields;":         {"", "* * * *", "TZ=UTC", "@daily;", "0 0 3 * * ? *"},
+		"crontab":         {"60 * * * *", "TZ=Mars 0 2 * * *", "0 3 * * * 2027", "0 0 ? * L", "@often"},
+		"no time":         {"0 0 30 2 *", "@daily; 0 0 L-30 2 *", ", * * * * *"},
+		"no fixed":        {"@every 1h", "@reboot", "H * * * *", "H(0-9)/2 * * * *", "0~30 * * * *"},
+		"local zone":      {"TZ=Local 0 2 * * *"},
+		"remove the year": {"0 3 * * ? *", "0 3 ? * 2 *", "cron(0 3 * * ? *)"},
+		"40 years":        {"0 0 * 2 MON#5"},
+		"valid range":     {"*/0 * * * *", "70-5 * * * *", "0-70/90 * * * *", "*-5 * * * *", "0 0 * * FRI-TUE/2"},
+	} {
+		for _, expr := range exprs {
+			_, err := ParseSchedule(expr)
+			if !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), want) {
+				t.Errorf("%q: got %v, want an invalid schedule with %q", expr, err, want)
+			}
+		}
+	}
+}
+
+func TestAmbiguousExpressionsWarn(t *testing.T) {
+	for want, exprs := range map[string][]string{
+		"": {
+			"* * * * * *", "5 3 17 * * *", "*/60 */24 1 */12 *", "0-59/45 * * * 1-5", "0 0 ? * FRI#3", "0 0 13 * 5",
+		},
+		"Quartz":        {"0 0 * * 6#3", "0 0 * * 6L", "0 0 3 ? * 2-6", "0 3 ? * 1; @daily"},
+		"Kubernetes":    {"0 6 1-7 * */7", "0 6 */2 * MON", "0 6 1,* * MON"},
+		"write 0 to":    {"*/90 * * * *", "0 0-23/48 * * *"},
+		"write 1-31/14": {"0 0 */14 * *"},
+	} {
+		for _, expr := range exprs {
+			if got := mustParse(t, expr).Warning(); !strings.Contains(got, want) || want == "" && got != "" {
+				t.Errorf("%q: got %q, want %q", expr, got, want)
+			}
+		}
+	}
+}
+
+func TestIgnoredZoneWarns(t *testing.T) {
+	london, _ := time.LoadLocation("Europe/London")
+	for _, tt := range []struct {
+		expr, cronTZ, tz, want string
+		host                   bool
+	}{
+		{expr: "@daily"},
+		{expr: "* 9-17 * * *", host: true, want: "host"},
+		{expr: "@daily", tz: "Europe/London", want: "TZ=Europe/London"},
+		{expr: "@daily", cronTZ: "UTC", tz: "Europe/London"},
+		{expr: "@hourly", cronTZ: "Asia/Tokyo"},
+		{expr: "@hourly", cronTZ: "Asia/Kolkata", want: "CRON_TZ=Asia/Kolkata"},
+		{expr: "@daily", cronTZ: "Mars", want: "Mars"},
+		{expr: "CRON_TZ=UTC @daily", cronTZ: "Asia/Tokyo"},
+	} {
+		t.Setenv("CRON_TZ", tt.cronTZ)
+		t.Setenv("TZ", tt.tz)
+		got := mustParse(t, tt.expr).ZoneWarning(at("2026-01-01 00:00:00").In(london), tt.host)
+		if !strings.Contains(got, tt.want) || tt.want == "" && got != "" {
+			t.Errorf("%+v: got %q", tt, got)
 		}
 	}
 }

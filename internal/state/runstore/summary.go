@@ -89,6 +89,9 @@ func (e *summary) view(lease string, now time.Time) runs.Job {
 	}
 	if s := parse(v.Schedule); s != nil {
 		v.NextDue = s.Next(toTime(max(toMillis(now), e.Since)))
+		if warning := s.Warning(); warning != "" {
+			v.Warnings = []string{warning}
+		}
 	}
 	slices.SortStableFunc(v.Recent, func(a, b runs.Run) int { return due(b).Compare(due(a)) })
 	// These explain the missed times, and Job.Failing needs them.

@@ -18,6 +18,7 @@ from ._run import ActiveRun, Run, check_asynchronous, check_finished, check_key
 from ._signals import StopSignals
 from ._threads import TICK, now, uses_gevent
 from ._transport import Transport, log
+from ._zone import zone_warning
 
 T = TypeVar("T")
 MIN_RETENTION = 3600  # of run records, in seconds
@@ -148,6 +149,8 @@ class Holder:
                 check=self._check_canceled,
             ).body
 
+        if warning := zone_warning(schedule):
+            log.warning("%s", warning)
         started, began = time.time(), now()
         found = ask(started)
         # The wall clock may have been set since the start, so the elapsed time comes from the monotonic one.

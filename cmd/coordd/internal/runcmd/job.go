@@ -92,6 +92,11 @@ func (j *job) run(ctx context.Context, loop func(context.Context, *client.Client
 	if err := j.dir.check(); err != nil {
 		return err
 	}
+	if j.schedule.Schedule != nil {
+		if warning := j.schedule.ZoneWarning(time.Now(), !j.quiet); warning != "" {
+			j.warnf("%s", warning)
+		}
+	}
 	j.signals = catchSignals()
 	defer signal.Stop(j.signals)
 
