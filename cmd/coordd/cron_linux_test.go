@@ -65,7 +65,7 @@ func (k *ticker) log() string { return readText(k.t, filepath.Join(k.dir, "log")
 
 func (k *ticker) start(site int) {
 	cmd := exec.Command(k.program, "cron", "tick", everySecond, "--addr", k.addrs[site],
-		"--ttl", "8s", "--timeout", "3s",
+		"--ttl", "8s", "--timeout", "3s", "--drain", "0",
 		"--", "sh", "-c", tickScript, k.dir, fmt.Sprint(site))
 	cmd.Env = environ(k.t)
 	k.schedulers[site] = startProcess(k.t, cmd)
@@ -286,6 +286,28 @@ func TestCronCheckerNeedsEachRule(t *testing.T) {
 		if !slices.ContainsFunc(violations, func(v string) bool { return strings.HasPrefix(v, m.problem) }) {
 			t.Errorf("got %q, want a time that is %s", violations, m.problem)
 		}
+	}
+}
+
+func TestCronDrainsWhenItsProcessGroupIsTerminated(t *testing.T) {
+	integration(t, light)
+	k := &ticker{t: t, dir: t.TempDir()}
+	addr := devCluster(t)
+	cmd := exec.Command(binary(t), "cron", "tick", everySecond, "--addr", addr,
+		"--", "sh", "-c", tickScript, k.dir, "0")
+	cmd.Env, cmd.SysProcAttr = environ(t), &syscall.SysProcAttr{Setpgid: true}
+	p := startProcess(t, cmd)
+	_, _, resume := k.hold()
+	before := k.log()
+	noError(t, syscall.Kill(-cmd.Process.Pid, syscall.SIGTERM))
+	p.waitOutput("letting the run finish", changeTimeout)
+	resume()
+	code := p.wait(changeTimeout)
+	after := strings.Fields(strings.TrimPrefix(k.log(), before))
+	if code != 0 || len(after) != 3 || !slices.ContainsFunc(listRuns(t, addr, "tick"), func(r runs.Run) bool {
+		return r.Key == after[1] && r.Outcome == runs.Completed
+	}) {
+		t.Errorf("got code %d, %q and %q, want 0, and only the current run completed", code, after, p.out.String())
 	}
 }
 

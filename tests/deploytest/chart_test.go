@@ -173,6 +173,20 @@ func TestChartRestartsMembersWhenThePolicyChanges(t *testing.T) {
 	}
 }
 
+func TestChartDrainsJobsWithinTheirGracePeriod(t *testing.T) {
+	t.Parallel()
+	require(t, "helm")
+	for set, want := range map[string]string{
+		"jobs.example.timeoutSeconds=600":               `(?s)GracePeriodSeconds: 660\n.*--drain=630s`,
+		"jobs.example.terminationGracePeriodSeconds=10": `(?s)GracePeriodSeconds: 10\n.*--drain=0s`,
+	} {
+		got := run(t, nil, helmTemplate("eks", "--show-only", "templates/jobs.yaml", "--set", set)...)
+		if !regexp.MustCompile(want).MatchString(got) {
+			t.Errorf("--set %s: got %s, want %s", set, got, want)
+		}
+	}
+}
+
 func TestChartLimitsClientsByTheCPURequest(t *testing.T) {
 	t.Parallel()
 	require(t, "helm")

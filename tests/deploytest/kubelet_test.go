@@ -329,7 +329,7 @@ jobDefaults:
   suspend: true
 jobs:
   tick: {schedule: "* * * * *", suspend: false}
-  evicted: {timeZone: Asia/Tokyo, backoffLimit: 0}
+  evicted: {timeZone: Asia/Tokyo, backoffLimit: 0, terminationGracePeriodSeconds: 35}
   hung: {timeoutSeconds: 10, deadlineSeconds: 300}
   long: {}
 `

@@ -127,7 +127,9 @@ jobDefaults:
   # These also apply to the init container. Add limits if a ResourceQuota requires them.
   resources:
     requests: {cpu: 100m, memory: 128Mi}
-  terminationGracePeriodSeconds: 30
+  # How long an evicted or deleted pod may keep running, which also delays a node drain. The command
+  # gets SIGTERM only for the last 30 seconds. 0 selects timeoutSeconds plus 60, so that it can finish.
+  terminationGracePeriodSeconds: 0
   podAnnotations: {}
   nodeSelector: {}
   tolerations: []

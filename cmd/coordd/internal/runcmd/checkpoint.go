@@ -164,20 +164,27 @@ func (j *job) withSaveError(err, saveErr error) error {
 	return err
 }
 
-// interruptible runs do and cancels it on a termination signal. It returns that signal, or 0.
+// interruptible runs do and cancels it on a termination signal. It returns that signal, or 0. A drain first gives
+// do up to --timeout, so that it does not wait for the end of an outage.
 func (j *job) interruptible(ctx context.Context, do func(context.Context) error) (ended syscall.Signal, err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	done := make(chan error, 1)
 	go func() { done <- do(ctx) }()
+	var giveUp <-chan time.Time
 	for {
 		select {
 		case err := <-done:
 			return ended, err
+		case <-giveUp:
+			ended = unix.SIGTERM
+			cancel(&cli.SignalError{Signal: ended})
 		case sig := <-j.signals:
 			switch {
 			case sig == unix.SIGTSTP:
 				stopSelf()
+			case j.drainOn(sig):
+				giveUp = time.After(min(time.Duration(j.drainLimit), j.conn.Timeout))
 			case cli.IsTermination(sig):
 				ended = sig.(syscall.Signal)
 				cancel(&cli.SignalError{Signal: ended})

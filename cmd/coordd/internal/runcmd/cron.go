@@ -23,13 +23,14 @@ import (
 
 // NewCron returns the cron command.
 func NewCron() *cobra.Command {
-	var o runOptions
+	o := runOptions{drainLimit: cli.WaitFlag(leases.Forever)}
 	var p plan
 	cmd := &cobra.Command{
 		Use:   "cron NAME SCHEDULE [flags] -- COMMAND [ARGUMENT...]",
 		Short: "Run a command once at each scheduled time",
 		Long: `Repeats coordd run --schedule until it is stopped. Start it at every site, and each
 scheduled time runs at one of them. It retries failures and catches up on missed times.
+On SIGTERM, it lets the current run finish and then exits.
 
 SCHEDULE is a crontab expression, in UTC unless it starts with CRON_TZ=ZONE.`,
 		Example: `  coordd cron billing '0 2 * * *' -- ./bill

@@ -44,6 +44,7 @@ type job struct {
 	path    string   // the command's executable
 	connEnv []string // see cli.ClientFlags.Env
 	signals chan os.Signal
+	drain   drainState
 	disk    diskCalls // a saver uses it while there is one
 	attempt runs.Run  // with --once
 	waitEnd time.Time // when --wait ends for the current term
@@ -168,6 +169,8 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 	if err != nil {
 		return j.failedToStart(lease, err)
 	}
+	j.drain.allowed = j.drainLimit > 0
+	defer func() { j.drain = drainState{} }()
 	if execute, err := j.startRun(c, lease); !execute {
 		s.close()
 		if err != nil {
@@ -185,7 +188,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 			if j.once.key != "" {
 				c.AbandonRun(lease.Context(), lease, j.once.key, err)
 			}
-			return term{err: err}
+			return term{err: err, last: j.stopping}
 		}
 		_ = j.recordResult(c, lease, failure(cli.ExitCode(err))) // otherwise it counts as interrupted
 		return term{outcome: failed, err: err, last: true}
@@ -246,6 +249,13 @@ func (j *job) execute(
 	tty := openTerminal(inPipeline() || j.once.key != "" && runtime.GOOS != "linux" || j.elect)
 	tty.offer(tree.Group())
 	forwarded := map[syscall.Signal]bool{}
+	forward := func(sig syscall.Signal) {
+		forwarded[sig] = true
+		tree.Signal(sig)
+		if endsJob(forwarded, 0) { // the run can no longer complete
+			j.drain = drainState{}
+		}
+	}
 	var overdue <-chan time.Time
 	for stop, reported := lease.Done(), false; ; {
 		select {
@@ -274,17 +284,22 @@ func (j *job) execute(
 			if sig == unix.SIGCONT {
 				tty.offer(tree.Group())
 			}
-			forwarded[sig] = true
-			tree.Signal(sig)
+			if !j.drainOn(sig) {
+				forward(sig)
+			}
+		case <-j.drain.expired:
+			j.warnf("run %s: interrupting the command, because it outlasted --drain %v", j.name, &j.drainLimit)
+			forward(unix.SIGTERM)
 		case sig := <-tree.Stopped():
 			tty.onStop(tree, sig)
 		case <-tree.Done():
 			result = tree.Wait()
 			typed := tty.close(tree.Group(), result, forwarded)
 			j.interrupted = typed == unix.SIGINT
-			j.stopping = typed != 0 || endsJob(forwarded, result.Status) ||
+			stopped := typed != 0 || endsJob(forwarded, result.Status) ||
 				j.once.key != "" && result.Signal == unix.SIGINT
-			j.signaled = j.stopping || forwarded[unix.SIGHUP] || result.Signal != 0
+			j.stopping = j.stopping || stopped
+			j.signaled = stopped || forwarded[unix.SIGHUP] || result.Signal != 0
 			return result, startTime, nil
 		}
 	}

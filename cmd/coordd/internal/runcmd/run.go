@@ -60,22 +60,23 @@ fencing token in COORDD_FENCING_TOKEN. Pass that to the stores it writes to.`,
 
 // runOptions holds the flags of coordd run.
 type runOptions struct {
-	conn      cli.ClientFlags
-	ttl       time.Duration
-	wait      cli.WaitFlag
-	elect     bool
-	killAfter time.Duration
-	atLeast   time.Duration // 0 releases the lease when the command exits
-	atMost    time.Duration // 0 means no limit
-	linger    time.Duration
-	label     string
-	site      string
-	heldExit  int
-	quiet     bool
-	once      onceFlags
-	dir       dirFlags
-	schedule  scheduleFlag
-	limits    supervisor.Limits // derived from ttl, killAfter and timeout
+	conn       cli.ClientFlags
+	ttl        time.Duration
+	wait       cli.WaitFlag
+	drainLimit cli.WaitFlag // 0 forwards SIGTERM at once
+	elect      bool
+	killAfter  time.Duration
+	atLeast    time.Duration // 0 releases the lease when the command exits
+	atMost     time.Duration // 0 means no limit
+	linger     time.Duration
+	label      string
+	site       string
+	heldExit   int
+	quiet      bool
+	once       onceFlags
+	dir        dirFlags
+	schedule   scheduleFlag
+	limits     supervisor.Limits // derived from ttl, killAfter and timeout
 }
 
 func (o *runOptions) register(fs *pflag.FlagSet) {
@@ -88,6 +89,7 @@ func (o *runOptions) register(fs *pflag.FlagSet) {
 	o.once.register(fs)
 	fs.DurationVar(&o.atLeast, "at-least", 0, "hold the lease for this long even if the command exits sooner")
 	fs.DurationVar(&o.atMost, "at-most", 0, "terminate the command after this long")
+	fs.Var(&o.drainLimit, "drain", "on SIGTERM, give the command this long to finish before it gets the signal")
 	fs.DurationVar(&o.killAfter, "kill-after", 0,
 		"time from SIGTERM to SIGKILL, up to a third of the TTL (default: a quarter, at most 3s)")
 	fs.DurationVar(&o.linger, "linger", 10*time.Second,

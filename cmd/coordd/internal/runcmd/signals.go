@@ -3,6 +3,7 @@ package runcmd
 import (
 	"os"
 	"syscall"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -15,6 +16,29 @@ func catchSignals() chan os.Signal {
 	cli.Notify(c, unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGUSR1, unix.SIGUSR2,
 		unix.SIGWINCH, unix.SIGCONT, unix.SIGTSTP, unix.SIGTTIN)
 	return c
+}
+
+// drainState tracks a SIGTERM that lets the current run finish.
+type drainState struct {
+	// allowed is set from the request that records a run's start until the run ends or is interrupted. That request
+	// cannot be taken back, so canceling it would leave an attempt that never ran.
+	allowed bool
+	since   time.Time        // zero until the signal
+	expired <-chan time.Time // fires when --drain has elapsed
+}
+
+// drainOn starts to drain if sig asks for that. It reports whether it has handled sig.
+func (j *job) drainOn(sig os.Signal) bool {
+	if sig != unix.SIGTERM || !j.drain.allowed {
+		return false
+	}
+	if !j.drain.since.IsZero() {
+		return time.Since(j.drain.since) <= duplicateSignal
+	}
+	j.stopping, j.drain.since, j.drain.expired = true, time.Now(), time.After(time.Duration(j.drainLimit))
+	j.infof("run %s: letting the run finish before exiting (--drain %v); repeat the signal to interrupt it",
+		j.name, &j.drainLimit)
+	return true
 }
 
 // endsJob reports whether the forwarded signals rule out another term. SIGHUP and the others may

@@ -1,5 +1,6 @@
 {{- $accounts := dict }}
 {{- range $name, $job := include "coordd.jobs" . | fromJson }}
+{{- $grace := int $job.terminationGracePeriodSeconds | default (add $job.timeoutSeconds 60) }}
 {{- $annotations := deepCopy ($job.serviceAccountAnnotations | default dict) }}
 {{- with $job.azureClientId }}{{ $_ := set $annotations "azure.workload.identity/client-id" . }}{{ end }}
 {{- if not (hasKey $accounts $job.serviceAccount) }}
@@ -45,7 +46,7 @@ spec:
         spec:
           restartPolicy: Never
           serviceAccountName: {{ quote $job.serviceAccount }}
-          terminationGracePeriodSeconds: {{ int $job.terminationGracePeriodSeconds }}
+          terminationGracePeriodSeconds: {{ $grace }}
           {{- include "coordd.pod" $ | nindent 10 }}
           {{- include "coordd.placement" $job | nindent 10 }}
           initContainers:
@@ -68,6 +69,7 @@ spec:
                 # The second cloud waits for the first, and runs the command if that did not complete.
                 - --wait=forever
                 - --at-most={{ int $job.timeoutSeconds }}s
+                - --drain={{ max 0 (sub $grace 30) }}s
                 {{- if $job.noRetry }}
                 - --no-retry
                 {{- end }}
