@@ -28,10 +28,14 @@ func NoRetry() LeaseOption { return func(lo *leaseOptions) { lo.noRetry = true }
 // leases.ErrInvalid. While the arbiter is unreachable, it waits and does not call f. While the job
 // needs an operator, it returns runs.ErrPaused.
 //
-// The key is completed only if f returns nil before its context ends. A crash between the work and
-// that record leads to another attempt, whose Run.Previous is runs.Interrupted. The work must
-// therefore be idempotent, or use NoRetry. If the result cannot be recorded at once, RunOnce logs a
-// warning, keeps the lease and retries, until 30s after ctx ends or until the client is closed.
+// The key is completed if f returns nil while the lease is valid, even after ctx has ended or Close
+// was called. If f stops early, it must return an error, such as context.Cause of its context. An
+// error after that context has ended counts as runs.Interrupted, and any other as runs.Failed.
+//
+// A crash between the work and its record leads to another attempt, whose Run.Previous is
+// runs.Interrupted. The work must therefore be idempotent, or use NoRetry. If the result cannot be
+// recorded at once, RunOnce logs a warning, keeps the lease and retries. Once ctx has ended or Close
+// was called, it tries for another 30s.
 func (c *Client) RunOnce(
 	ctx context.Context, name, key string, f func(context.Context, runs.Run) error, opts ...LeaseOption,
 ) (run runs.Run, ran bool, err error) {
@@ -65,9 +69,12 @@ func (c *Client) tryOnce(
 			return err
 		}
 		err = f(work, run)
-		if cause := stopped(); cause != nil { // f may have stopped early, even if it returned nil
+		// Close ends the lease's context, but keeps the lease itself until the work returns.
+		if cause := stopped(); cause != nil && (err != nil || !l.inUse()) {
 			return errors.Join(err, fmt.Errorf("key %q is not completed: %w", key, cause))
 		}
+		ctx, stop := mergeCancel(ctx, c.callsCtx)
+		defer stop()
 		ctx, cancel := outlast(ctx, finishTimeout)
 		defer cancel()
 		finished, finishErr := c.FinishRun(ctx, l, run, runs.Result{Failed: err != nil})
@@ -141,7 +148,8 @@ func (c *Client) FinishRun(ctx context.Context, l *Lease, run runs.Run, result r
 	if err != nil {
 		return run, err
 	}
-	return withSlowRetry(ctx, c, fmt.Sprintf("record the result of key %q", run.Key),
+	op := fmt.Sprintf("record the result of key %q", run.Key)
+	return retryCall(ctx, &retrier{client: c, op: op, slow: true, lifetime: c.ctx},
 		func(ctx context.Context) (runs.Run, error) {
 			finished, err := b.Finish(ctx, l.holderOf(run.Key), run.Attempt, result)
 			// The start was accepted, so unless an argument is wrong, a member is misconfigured.

@@ -21,10 +21,11 @@ import (
 // concurrent use.
 type retrier struct {
 	client   *Client
-	op       string // describes the call in errors and logs
-	lastErr  error  // last failure that was not caused by the caller's deadline
-	slow     bool   // see withSlowRetry
-	received bool   // the current try has received data
+	op       string          // describes the call in errors and logs
+	lastErr  error           // last failure that was not caused by the caller's deadline
+	slow     bool            // see withSlowRetry
+	lifetime context.Context // ends retryCall; by default, when Close starts
+	received bool            // the current try has received data
 }
 
 // maxTryTimeout is longer than a transport waits for one node.
@@ -163,7 +164,7 @@ func withSlowRetry[T any](ctx context.Context, c *Client, op string, call func(c
 }
 
 func retryCall[T any](ctx context.Context, t *retrier, call func(context.Context) (T, error)) (result T, err error) {
-	ctx, cancel := mergeCancel(ctx, t.client.callsCtx)
+	ctx, cancel := mergeCancel(ctx, cmp.Or(t.lifetime, t.client.callsCtx))
 	defer cancel()
 	t.lastErr = &leases.UnavailableError{Reason: "no node has responded yet"}
 	err = t.run(ctx, func(limit time.Duration) (done bool, err error) {

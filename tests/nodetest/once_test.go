@@ -49,7 +49,7 @@ func TestRunRecordsSurviveTheLossOfEveryMember(t *testing.T) {
 			ctx, cancel = context.WithTimeout(context.Background(), limit)
 			defer cancel()
 			run, ran, err := worker.RunOnce(ctx, "billing", key,
-				func(context.Context, runs.Run) error { work(); return nil }, opts...)
+				func(context.Context, runs.Run) error { work(); return wantErr }, opts...)
 			if ran != wantRan || !errors.Is(err, wantErr) || err == nil && run.Outcome != runs.Completed {
 				c.Violationf("%s: got %+v, %v, %v, want %v, %v", key, run, ran, err, wantRan, wantErr)
 			}
@@ -79,6 +79,38 @@ func TestRunRecordsSurviveTheLossOfEveryMember(t *testing.T) {
 		once("canceled", time.Minute, false, runs.ErrNotRetried, nothing, client.NoRetry())
 		once("canceled", time.Minute, true, nil, nothing)
 	}})
+}
+
+func TestWorkThatReturnsNilUnderAValidLeaseIsCompleted(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, arbiterConfig())
+		const ttl = 3 * time.Second
+		for _, key := range []string{"canceled", "closed", "expired"} {
+			var wantErr error
+			worker, closeWorker := c.dialWorker(client.WithClock(faulty.NewClock(c.True)))
+			ctx, cancel := context.WithCancel(t.Context())
+			run, _, err := worker.RunOnce(ctx, "billing", key, func(work context.Context, _ runs.Run) error {
+				switch key {
+				case "canceled":
+					cancel()
+				case "closed":
+					go worker.Close(c.within(time.Minute))
+				case "expired":
+					c.Partition([]string{"worker"}, []string{c.Host(0), c.Host(1), c.Host(2), c.Host(3)})
+					defer c.HealAll()
+					wantErr = leases.ErrLost
+				}
+				<-work.Done()
+				time.Sleep(2 * ttl)
+				return nil
+			}, client.WithTTL(ttl))
+			if !errors.Is(err, wantErr) || (run.Outcome == runs.Completed) != (wantErr == nil) {
+				t.Errorf("%s: got %+v and %v, want %v", key, run, err, wantErr)
+			}
+			cancel()
+			closeWorker()
+		}
+	})
 }
 
 func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import pytest
-from harness import Cluster, Json, Proxy, Reply, eventually
+from harness import Cluster, Json, Proxy, Reply, error, eventually
 
 import coordd
 from coordd import _holder
@@ -77,7 +77,7 @@ def test_grant_during_cancellation_is_released(proxy: Proxy, cluster: Cluster, n
 
 
 @pytest.mark.parametrize("swallow", [False, True])
-def test_canceled_work_is_interrupted(client: coordd.Client, name: str, swallow: bool) -> None:
+def test_canceled_work_is_completed_only_if_it_returns(client: coordd.Client, name: str, swallow: bool) -> None:
     started = []
 
     async def work(run: coordd.ActiveRun) -> None:
@@ -86,10 +86,30 @@ def test_canceled_work_is_interrupted(client: coordd.Client, name: str, swallow:
             await asyncio.Event().wait()
 
     async def main() -> None:
-        await cancel_when(asyncio.create_task(client.run_async(name, work, key="k")), lambda: started)
+        task = asyncio.create_task(client.run_async(name, work, key="k"))
+        await asyncio.to_thread(eventually, lambda: started)
+        task.cancel()
+        await asyncio.wait([task])
+        assert task.cancelled() != swallow
 
     asyncio.run(main())
-    assert [r.outcome for r in client.runs(name)] == ["interrupted"]
+    assert [r.outcome for r in client.runs(name)] == ["completed" if swallow else "interrupted"]
+
+
+def test_cancellation_does_not_discard_a_result(proxy: Proxy, client: coordd.Client, name: str) -> None:
+    async def main() -> None:
+        task = asyncio.create_task(coordd.Client(proxy.url).run_async(name, lambda _: asyncio.sleep(0), key="k"))
+
+        def cancel(body: Json, forward: Callable[[], Reply]) -> Reply:
+            task.get_loop().call_soon_threadsafe(task.cancel)
+            eventually(task.cancelling)
+            return error(503, "UNAVAILABLE")
+
+        proxy.once("run/finish", cancel)
+        await task
+
+    pytest.raises(asyncio.CancelledError, asyncio.run, main())
+    assert [r.outcome for r in client.runs(name)] == ["completed"]
 
 
 def test_run_async(client: coordd.Client, name: str) -> None:

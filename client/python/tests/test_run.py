@@ -60,6 +60,7 @@ def test_runs_reads_every_page(client: coordd.Client, name: str) -> None:
         (OSError(), "failed"),
         (KeyboardInterrupt(), "interrupted"),
         (coordd.LeaseLost(""), "interrupted"),
+        (coordd.Interrupted(""), "interrupted"),
     ],
 )
 def test_retry(client: coordd.Client, name: str, exception: BaseException, previous: str) -> None:

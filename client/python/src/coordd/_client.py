@@ -110,10 +110,13 @@ class Client:
         at this call becomes the key, as with coordd run --schedule. ttl and wait are as for lease.
         wait covers every transient failure before the work starts.
 
-        The key is completed only if work returns or calls sys.exit(0), with the lease held and
-        without a stop signal. Otherwise this raises work's exception, LeaseLost or Interrupted, and
-        the key can run again. It also runs again if the process dies before the outcome is recorded,
-        so work must be idempotent. With retry=False, such a key raises RetryRefused instead.
+        The key is completed if work returns while the lease is valid, even after a signal. Work that
+        stops early must raise an exception, such as Interrupted. sys.exit(0) is not a return, and
+        its code becomes 74.
+
+        Otherwise this raises work's exception or LeaseLost, and the key can run again. It also runs
+        again if the process dies before the outcome is recorded, so work must be idempotent. With
+        retry=False, such a key raises RetryRefused instead.
 
         It also raises Held, Unavailable, AccessDenied, and StateLost if records may have been lost.
         """
@@ -130,7 +133,7 @@ class Client:
         wait: float | None = None,
         retry: bool = True,
     ) -> Run:
-        """Like run, for an async function. Work that is canceled does not complete its key."""
+        """Like run, for an async function. Work that catches its cancellation and returns completes its key."""
         return await self.lease(name, ttl=ttl, wait=wait)._run_async(work, key, schedule, retry)
 
     def runs(self, name: str) -> Iterator[Run]:

@@ -34,7 +34,7 @@ class AccessDenied(Error):
 
 
 class Interrupted(Error):
-    """The work received a stop signal, so its key is not completed."""
+    """Raise it from work that stops early, so that the attempt counts as interrupted instead of failed."""
 
 
 class RetryRefused(Error):

@@ -4,6 +4,7 @@ import asyncio
 import concurrent.futures
 import functools
 import inspect
+import math
 import threading
 import time
 import warnings
@@ -15,7 +16,6 @@ from ._errors import Error, LeaseLost, Unavailable
 from ._lease import Lease, run_blocking
 from ._request import Json
 from ._run import ActiveRun, Run, check_asynchronous, check_finished, check_key
-from ._signals import StopSignals
 from ._threads import TICK, now, uses_gevent
 from ._transport import Transport, log
 from ._zone import zone_warning
@@ -31,8 +31,8 @@ class Holder:
         self._transport, self._name, self._ttl, self._owner = transport, name, ttl, owner
         self._wait, self._wait_until = wait, 0.0
         self._lease: Lease | None = None
-        self._used = self._canceled = self._granted = False
-        self._signals = StopSignals()  # entered only for a run
+        self._used = self._granted = False
+        self._cancel_at = math.inf  # when to end the call of a thread whose asynchronous caller has left
         self._busy = threading.Lock()  # held by the thread that works for an asynchronous caller
 
     def __enter__(self) -> Lease:
@@ -71,7 +71,7 @@ class Holder:
     def _run(self, work: Callable[[ActiveRun], object], key: str | None, schedule: str | None, retry: bool) -> Run:
         self._begin(blocking=True)
         try:
-            return run_blocking(lambda: self._start(key, schedule, retry), work, self._signals)
+            return run_blocking(lambda: self._start(key, schedule, retry), work)
         finally:
             self._release()
 
@@ -82,20 +82,19 @@ class Holder:
         check_asynchronous(work)
         run = None
         try:
-            with self._signals:
-                run = await self._in_thread(lambda: self._start(key, schedule, retry))
-                if not isinstance(run, ActiveRun):
-                    return run
-                self._signals.check()
-                await await_work(work, run)
+            run = await self._in_thread(lambda: self._start(key, schedule, retry))
+            if not isinstance(run, ActiveRun):
+                return run
+            result = work(run)  # a plain function has now done its work, which must not be repeated
+            check_finished(await result if inspect.isawaitable(result) else result)
         except BaseException as err:
             if isinstance(run, ActiveRun):
                 await self._in_thread(functools.partial(run.lease._record, run, err))
             raise
         else:
             return await self._in_thread(functools.partial(run.lease._record, run, None))
-        finally:
-            await self._release_async()
+        finally:  # a cancellation must not discard a result that is being recorded
+            await self._release_async(self._transport.timeout if run else 0)
 
     def _begin(self, blocking: bool) -> None:
         if self._used:
@@ -105,9 +104,8 @@ class Holder:
             log.warning("canceling a task cannot end the wait for lease %r: use async with or run_async", self._name)
 
     def _check_canceled(self) -> None:
-        self._signals.check()
         # After the grant, the work may have a result, which must be recorded even as the program ends.
-        if self._canceled or not self._granted and asyncio_has_ended():
+        if now() >= self._cancel_at or not self._granted and asyncio_has_ended():
             raise Error("canceled")
 
     def _acquire(self) -> Lease:
@@ -168,8 +166,8 @@ class Holder:
         if self._lease:
             self._lease.release()
 
-    async def _release_async(self) -> None:
-        self._canceled = True  # ends the call of a thread that is still busy
+    async def _release_async(self, grace: float = 0) -> None:
+        self._cancel_at = now() + grace
         await self._in_thread(self._release)
 
     async def _in_thread(self, call: Callable[[], T]) -> T:
@@ -189,28 +187,6 @@ class Holder:
         except RuntimeError:  # without a free thread, block the loop rather than lose a result
             run()
         return await asyncio.wrap_future(future)
-
-
-async def await_work(work: Callable[[ActiveRun], Awaitable[object]], run: ActiveRun) -> None:
-    """Await work, and raise CancelledError if it swallowed a cancellation."""
-
-    async def capture() -> BaseException | None:
-        try:
-            result = work(run)  # a plain function has now done its work, which must not be repeated
-            check_finished(await result if inspect.isawaitable(result) else result)
-        except BaseException as err:  # a task's SystemExit would stop the loop
-            return err
-        return None
-
-    caller = asyncio.current_task()
-    assert caller
-    before = caller.cancelling()
-    # In its own task, the work's timeouts and task groups do not count as cancellations.
-    error = await asyncio.create_task(capture())
-    if caller.cancelling() > before and not isinstance(error, KeyboardInterrupt):
-        raise asyncio.CancelledError from error
-    if error is not None:
-        raise error
 
 
 def in_asyncio() -> bool:

@@ -12,10 +12,10 @@ from ._checkpoint import Checkpoint, Confirm
 from ._errors import AccessDenied, Error, Interrupted, LeaseLost, RetryRefused, Unavailable
 from ._request import Connection, Json, close_all
 from ._run import ActiveRun, Run, check_finished, check_key, check_synchronous, decode_run
-from ._signals import SignalExit, StopSignals
 from ._threads import TICK, Timer, gevent_threads, native_lock, now, spawn, uses_gevent
 from ._transport import SLOW_RESPONSE, Transport, log
 
+EXIT_NOT_COMPLETED = 74  # as in coordd run
 MAX_CLOCK_DRIFT = 0.01
 WAIT_FOREVER_MS = 2**32 - 1
 RELEASE_TIMEOUT = 5.0
@@ -158,7 +158,7 @@ class Lease:
 
     def run_once(self, key: str, work: Callable[[ActiveRun], object], *, retry: bool = True) -> Run:
         """Like Client.run, under this lease. Do not run one key in two threads at once."""
-        return run_blocking(lambda: self._start(check_key(key), retry), work, StopSignals())
+        return run_blocking(lambda: self._start(check_key(key), retry), work)
 
     def _start(self, key: str, retry: bool) -> Run:
         """Return an ActiveRun, or the record of a completed key."""
@@ -180,13 +180,17 @@ class Lease:
 
     def _record(self, run: Run, error: BaseException | None) -> Run:
         """Record how the work ended. An interrupted attempt gets no result."""
-        stopped = isinstance(error, (LeaseLost, Interrupted, SignalExit))
+        stopped = isinstance(error, (LeaseLost, Interrupted))
         if stopped or error is not None and not isinstance(error, (Exception, SystemExit)):
             return run
         if error is not None and os.getpid() != self._pid:  # a child that the work forked
             return run
         code = exit_code(error) if isinstance(error, SystemExit) else 0
-        if code or isinstance(error, Exception):
+        if isinstance(error, SystemExit) and not code:  # a signal handler can exit at any point of the work
+            log.warning("key %r is not completed, because its work called sys.exit: return to complete it", run.key)
+            error.code = EXIT_NOT_COMPLETED  # a scheduler would not retry after 0
+            return run
+        if error is not None:
             try:
                 return self._finish(run, {"failed": True, "exit_code": code}) if self.remaining() else run
             except Error as cause:
@@ -390,19 +394,15 @@ class Lease:
         self._standby.close()
 
 
-def run_blocking(start: Callable[[], Run], work: Callable[[ActiveRun], object], signals: StopSignals) -> Run:
+def run_blocking(start: Callable[[], Run], work: Callable[[ActiveRun], object]) -> Run:
     check_synchronous(work)
-    run = None
+    run = start()
+    if not isinstance(run, ActiveRun):
+        return run
     try:
-        with signals:
-            run = start()
-            if not isinstance(run, ActiveRun):
-                return run
-            signals.check()
-            check_finished(work(run))
+        check_finished(work(run))
     except BaseException as err:
-        if isinstance(run, ActiveRun):
-            run.lease._record(run, err)
+        run.lease._record(run, err)
         raise
     return run.lease._record(run, None)
 
