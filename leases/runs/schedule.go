@@ -31,7 +31,6 @@ type Schedule struct {
 	expr    string
 	parts   []expression
 	warning string
-	zone    *time.Location // of the first expression, for Covers
 }
 
 // expression is one of the crontab expressions of a schedule.

@@ -92,7 +92,6 @@ func (s *Schedule) parse() error {
 		}
 		s.parts = append(s.parts, e)
 	}
-	s.zone = s.parts[0].zone
 	return nil
 }
 

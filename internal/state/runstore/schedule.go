@@ -26,6 +26,7 @@ type schedules struct {
 	Since       int64             `json:"since,omitempty"`
 	DueAtChange int64             `json:"due_at_change,omitempty"`
 	ChangedAt   int64             `json:"changed,omitempty"`
+	ChangedFrom string            `json:"changed_from,omitempty"`
 	Dropped     []int64           `json:"dropped,omitempty"` // the latest times that changes left out, latest first
 }
 
@@ -49,7 +50,10 @@ func (h schedules) expr() string {
 // a single time may be late for it by up to maxAge.
 func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Duration, enabled rules.Set) {
 	s, old := req.Schedule, parse(h.expr())
-	if h.expr() == s.String() || old != nil && old.Equal(s, now) {
+	if h.expr() == s.String() {
+		return
+	} else if old != nil && old.Equal(s, now) { // it is only spelled differently
+		h.addVersion(s, now, now)
 		return
 	}
 	from := now.Add(-req.Waited)
@@ -59,13 +63,12 @@ func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Dur
 	var last, repeat time.Time
 	if old != nil {
 		last = runs.Job{Since: toTime(h.Since), DueAtChange: toTime(h.DueAtChange)}.Due(old, now)
-		h.Versions[0].Until = max(toMillis(now), toMillis(last))
 	}
 	if !last.IsZero() && enabled.On(rules.EditKeepsPeriod) {
 		repeat = inSamePeriod(last, old, s, now)
 	}
 	h.Since = max(toMillis(from), toMillis(last), toMillis(repeat))
-	h.DueAtChange, h.ChangedAt = toMillis(last), toMillis(now)
+	h.DueAtChange, h.ChangedAt, h.ChangedFrom = toMillis(last), toMillis(now), h.expr()
 
 	if passed := s.Latest(from); repeat.After(from) {
 		h.drop(repeat)
@@ -73,7 +76,7 @@ func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Dur
 		h.drop(passed)
 		from = passed.Add(-time.Millisecond)
 	}
-	h.addVersion(s, from)
+	h.addVersion(s, from, toTime(max(toMillis(now), toMillis(last))))
 }
 
 // inSamePeriod returns the first time of s after last, if it follows within half a period. It would repeat the work
@@ -92,9 +95,12 @@ func (h *schedules) drop(at time.Time) {
 	h.Dropped = head(slices.Insert(others, 0, toMillis(at)), runs.MaxRecent)
 }
 
-// addVersion continues an earlier version of s if no time lies between them, because schedulers that disagree
-// replace each other's schedule at every call.
-func (h *schedules) addVersion(s *runs.Schedule, from time.Time) {
+// addVersion ends the current version at end. It continues an earlier version of s if no time lies between them,
+// because schedulers that disagree replace each other's schedule at every call.
+func (h *schedules) addVersion(s *runs.Schedule, from, end time.Time) {
+	if len(h.Versions) > 0 {
+		h.Versions[0].Until = toMillis(end)
+	}
 	added := scheduleVersion{Expr: s.String(), From: toMillis(from)}
 	if i := slices.IndexFunc(h.Versions, func(v scheduleVersion) bool {
 		return v.Expr == added.Expr && s.Next(toTime(v.Until)).After(from)
@@ -161,15 +167,11 @@ func (h schedules) addMissed(all []runs.Run, now, oldest, newest time.Time, limi
 // disagreement returns a warning while a scheduler may still have the previous schedule. That one would restore it
 // at its next time.
 func (h schedules) disagreement(lease string, now time.Time) []string {
-	if len(h.Versions) < 2 {
-		return nil
-	}
-	previous := h.Versions[1]
-	if s := parse(previous.Expr); s == nil || toMillis(s.LatestLate(now)) > previous.Until {
+	if s := parse(h.ChangedFrom); s == nil || toMillis(s.LatestLate(now)) > h.ChangedAt {
 		return nil
 	}
 	return []string{fmt.Sprintf("job %q has the schedule %q, but had %q until recently; give all of its schedulers "+
-		"the same one, which can have several expressions with a semicolon between them", lease, h.expr(), previous.Expr)}
+		"the same one, which can have several expressions with a semicolon between them", lease, h.expr(), h.ChangedFrom)}
 }
 
 // leftOut returns a warning about the time that the last change did not make due.
@@ -177,7 +179,7 @@ func (h schedules) leftOut(req runs.ScheduleRequest, now time.Time) []string {
 	at := req.Schedule.Latest(toTime(h.Since))
 	var cause string
 	switch {
-	case len(h.Versions) == 1 && !req.Continuous && at.Equal(req.Schedule.Due(now)):
+	case h.ChangedFrom == "" && !req.Continuous && at.Equal(req.Schedule.Due(now)):
 		cause = "it is from before the job had a schedule"
 	case !slices.Contains(h.Dropped, toMillis(at)):
 		return nil
