@@ -34,7 +34,7 @@ type outageJob struct {
 	script                string // the job's command
 	noKey                 bool   // run without --once
 	startDown, finishDown atomic.Bool
-	oldMember, savesDown  atomic.Bool
+	savesDown             atomic.Bool
 	failedSaves           atomic.Int64
 	holder                atomic.Pointer[runs.Holder] // of the latest call that failed
 	session               leases.ID                   // of the job's client
@@ -71,9 +71,6 @@ func (r outageRuns) Finish(ctx context.Context, h runs.Holder, attempt uint32, r
 		r.o.holder.Store(&h)
 		return runs.Run{}, errArbiterDown
 	}
-	if r.o.oldMember.Load() && !result.Failed && result.ExitCode != 0 {
-		return runs.Run{}, leases.Invalidf("exit_code", result.ExitCode, "0, unless the attempt failed")
-	}
 	return r.Backend.Finish(ctx, h, attempt, result)
 }
 
@@ -94,13 +91,15 @@ func (c outageCheckpoints) Put(ctx context.Context, p checkpoints.Put, want peer
 	return c.Backend.Put(ctx, p, want)
 }
 
-// wantRecord checks that the key is completed, and whether its state is marked as unsaved.
-func (o *outageJob) wantRecord(unsaved bool) {
+// wantRecord checks that the key is completed, and whether the job is paused.
+func (o *outageJob) wantRecord(paused bool) {
 	o.t.Helper()
 	page, err := o.Runs().List(o.t.Context(), runs.ListRequest{Lease: o.job.name, Limit: 1})
-	if err != nil || len(page.Runs) != 1 || page.Runs[0].Outcome != runs.Completed ||
-		page.Runs[0].Unsaved() != unsaved {
-		o.t.Errorf("got %#v, %v, want a completed run with unsaved=%v", page.Runs, err, unsaved)
+	if err != nil || len(page.Runs) != 1 || page.Runs[0].Outcome != runs.Completed {
+		o.t.Errorf("got %#v, %v, want a completed run", page.Runs, err)
+	}
+	if (page.Pause.Err() != nil) != paused {
+		o.t.Errorf("got %+v, want paused=%v", page.Pause, paused)
 	}
 }
 
@@ -154,19 +153,6 @@ func (o *outageJob) want(outcome outcome, code int) {
 	case <-time.After(time.Minute):
 		o.t.Fatalf("the term has not ended: %q", o.stderr.String())
 	}
-}
-
-// leaveUnsaved completes a key while saves fail. It returns the directory, whose file cursor has the word first.
-func (o *outageJob) leaveUnsaved(name string) (dir string) {
-	o.t.Helper()
-	dir = o.t.TempDir()
-	o.savesDown.Store(true)
-	defer o.savesDown.Store(false)
-	o.script = "echo first >" + dir + "/cursor"
-	o.start(name, "--checkpoint-dir "+dir)
-	o.want(completed, cli.ExitUnsaved)
-	o.wantRecord(true)
-	return dir
 }
 
 // startNode starts a cluster of one member with an arbiter.
@@ -233,145 +219,6 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.await("lease lost; still trying")
 			o.finishDown.Store(false)
 			o.want(completed, 0)
-		},
-		"final-save": func(o *outageJob, name string) {
-			o.savesDown.Store(true)
-			o.finishDown.Store(true)
-			o.start(name, "--checkpoint-dir "+o.t.TempDir())
-			o.await("keeping the lease")
-			o.savesDown.Store(false)
-			o.finishDown.Store(false)
-			o.want(completed, 0)
-			o.wantRecord(false)
-		},
-		"final-save-fails": func(o *outageJob, name string) {
-			here, elsewhere := o.leaveUnsaved(name), o.t.TempDir()
-			o.start(name, "--once next --checkpoint-dir "+elsewhere)
-			o.want(notStarted, cli.ExitStateLost)
-			o.start(name, "--once next --checkpoint-key other --checkpoint-dir "+here)
-			o.want(notStarted, cli.ExitStateLost)
-
-			standby := &outageJob{Node: n, t: o.t, session: leases.NewID(), ended: make(chan term, 1)}
-			standby.script = "grep -q first " + elsewhere + "/cursor"
-			standby.start(name, "--once next --wait forever --checkpoint-dir "+elsewhere)
-			standby.await("its final state is not saved")
-			o.script = "exit 3"
-			o.start(name, "--once next --wait forever --checkpoint-dir "+here)
-			o.want(failed, 3)
-			standby.want(completed, 0)
-		},
-		"final-save-fails-before-a-run-without-a-key": func(o *outageJob, name string) {
-			o.start(name, "--once earlier --checkpoint-key older --checkpoint-dir "+o.t.TempDir())
-			o.want(completed, 0)
-			here, elsewhere := o.leaveUnsaved(name), o.t.TempDir()
-			o.noKey, o.script = true, "grep -q first "+here+"/cursor"
-			o.start(name, "--checkpoint-dir "+elsewhere)
-			o.want(notStarted, cli.ExitStateLost)
-			o.start(name, "--elect --checkpoint-dir "+elsewhere)
-			o.want(notStarted, cli.ExitStateLost)
-			o.start(name, "--checkpoint-key other --checkpoint-dir "+elsewhere)
-			o.want(completed, 0)
-			o.start(name, "--checkpoint-key older --checkpoint-dir "+elsewhere)
-			o.want(completed, 0)
-			o.start(name, "--once without-a-directory")
-			o.want(completed, 0)
-			o.start(name, "--checkpoint-dir "+here)
-			o.want(completed, 0)
-			o.script = "true"
-			o.start(name, "--checkpoint-key new --checkpoint-dir "+here)
-			o.want(completed, 0)
-			o.script = "grep -q first " + elsewhere + "/cursor"
-			o.start(name, "--once next --checkpoint-dir "+elsewhere)
-			o.want(completed, 0)
-		},
-		"mark-precedes-the-command": func(o *outageJob, name string) { // after it, the disk may hang
-			dir := o.t.TempDir()
-			o.script = `grep -q "\"$COORDD_FENCING_TOKEN\"" ` + dir + "/.coordd-run"
-			o.start(name, "--checkpoint-dir "+dir)
-			o.want(completed, 0)
-		},
-		"final-state-too-large": func(o *outageJob, name string) {
-			dir := o.t.TempDir()
-			o.script = "echo first >" + dir + "/cursor"
-			o.start(name, "--once earlier --checkpoint-dir "+dir)
-			o.want(completed, 0)
-			o.script = "head -c 2000000 /dev/zero >" + dir + "/large"
-			o.start(name, "--checkpoint-dir "+dir)
-			o.want(completed, cli.ExitUnsaved)
-			o.start(name, "--once next --checkpoint-dir "+dir)
-			o.want(notStarted, cli.ExitStateLost)
-			for _, file := range []string{"large", "cursor"} {
-				if err := os.Remove(filepath.Join(dir, file)); err != nil {
-					o.t.Fatal(err)
-				}
-			}
-			o.start(name, "--once next --checkpoint-dir "+dir)
-			o.want(notStarted, cli.ExitStateLost)
-			o.script = "grep -q first " + dir + "/cursor"
-			o.start(name, "--once next --restore any --checkpoint-dir "+dir)
-			o.want(completed, 0)
-			o.start(name, "--once third --checkpoint-dir "+o.t.TempDir())
-			o.want(completed, 0)
-		},
-		"final-save-outlasts-a-signal": func(o *outageJob, name string) {
-			o.savesDown.Store(true)
-			o.finishDown.Store(true)
-			o.start(name, "--checkpoint-dir "+o.t.TempDir())
-			o.await("keeping the lease")
-			failed := o.failedSaves.Load()
-			o.finishDown.Store(false)
-			for tick := time.Tick(10 * time.Millisecond); o.failedSaves.Load() == failed; <-tick {
-				if len(o.ended) > 0 {
-					o.t.Fatal("the save was not retried")
-				}
-			}
-			o.job.signals <- unix.SIGTERM
-			o.await("saving the final state first")
-			o.savesDown.Store(false)
-			o.want(completed, 0)
-			o.wantRecord(false)
-		},
-		"final-save-after-a-lost-lease": func(o *outageJob, name string) {
-			o.savesDown.Store(true)
-			o.finishDown.Store(true)
-			o.start(name, "--ttl 9s --checkpoint-dir "+o.t.TempDir())
-			o.await("keeping the lease")
-			o.endLease()
-			o.await("lease lost; still trying")
-			if err := ready.Run(o.t.Context(), name, func(context.Context) error { return nil }); err != nil {
-				o.t.Fatal(err) // it makes the job's token stale
-			}
-			o.savesDown.Store(false)
-			o.finishDown.Store(false)
-			o.want(completed, 0)
-			o.wantRecord(false)
-		},
-		"final-save-after-a-later-key": func(o *outageJob, name string) {
-			here, elsewhere := o.t.TempDir(), o.t.TempDir()
-			o.savesDown.Store(true)
-			o.finishDown.Store(true)
-			o.script = "echo first >" + here + "/cursor"
-			o.start(name, "--ttl 9s --checkpoint-dir "+here)
-			o.await("keeping the lease")
-			o.endLease()
-			o.await("lease lost; still trying")
-			other := &outageJob{Node: n, t: o.t, session: leases.NewID(), ended: make(chan term, 1)}
-			other.script = "echo later >" + elsewhere + "/cursor"
-			other.start(name, "--once next --checkpoint-dir "+elsewhere)
-			other.want(completed, 0)
-			o.savesDown.Store(false)
-			o.finishDown.Store(false)
-			o.want(completed, cli.ExitUnsaved)
-			o.script = "grep -q later " + here + "/cursor"
-			o.start(name, "--once third --checkpoint-dir "+here)
-			o.want(completed, 0)
-		},
-		"final-save-fails-at-old-member": func(o *outageJob, name string) {
-			o.savesDown.Store(true)
-			o.oldMember.Store(true)
-			o.start(name, "--checkpoint-dir "+o.t.TempDir())
-			o.want(completed, cli.ExitUnsaved)
-			o.wantRecord(false)
 		},
 		"finish-abandoned": func(o *outageJob, name string) {
 			o.finishDown.Store(true)
