@@ -44,13 +44,13 @@ func (sm *syncMembership) Arbiter() (arbiter.Store, string) {
 	return sm.clientCalls.Limit(sm.arbiter), sm.cfg.ArbiterName + "/checkpoints/" + cluster.String() + "/"
 }
 
-// ArbiterLost implements statesync.Membership.
-func (sm *syncMembership) ArbiterLost(ctx context.Context) bool {
+// Paused implements statesync.Membership.
+func (sm *syncMembership) Paused(ctx context.Context) (bool, error) {
 	if !sm.driver.inUse() {
-		return false
+		return false, nil
 	}
 	recovery, err := sm.driver.lastRecovery(ctx)
-	return err != nil || recovery.Epoch != sm.driver.resumed.Load()
+	return err == nil && recovery.Epoch != sm.driver.resumed.Load(), err
 }
 
 // Members returns the committed Raft configuration plus any other members in the root register.

@@ -3,6 +3,7 @@ package checkpoints
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/tokens"
@@ -41,7 +42,13 @@ func (e *StaleError) Is(target error) bool { return errors.Is(ErrStale, target) 
 // IncompleteError names the members that prevented a complete read.
 type IncompleteError struct{ Missing []string }
 
+// Paused reports whether a recovery of the arbiter has paused complete reads.
+func (e *IncompleteError) Paused() bool { return slices.Contains(e.Missing, peers.PausedArbiter) }
+
 func (e *IncompleteError) Error() string {
+	if e.Paused() {
+		return "a recovery of the arbiter has paused restores until coordd runs resume"
+	}
 	return fmt.Sprintf("%v: members unreachable or not synced: %s", ErrIncomplete, peers.Names(e.Missing))
 }
 

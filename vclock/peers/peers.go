@@ -67,6 +67,9 @@ type Receipt struct {
 // Local checkpoint write succeeds and lists it, a loss of the members' data can go undetected.
 const Arbiter = "the arbiter"
 
+// PausedArbiter replaces Arbiter in the result of a read while a recovery pauses restores.
+const PausedArbiter = "the arbiter (paused after a recovery until coordd runs resume)"
+
 var (
 	// ErrUnconfirmed means that a write was stored but did not reach the requested confirmation. It
 	// can be retried at any member. See UnconfirmedError.

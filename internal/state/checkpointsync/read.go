@@ -159,7 +159,9 @@ func (r *Replica) finishRead(d *pendingRead) {
 		}
 	}
 	if d.watermark != nil {
-		if d.watermark.Unavailable {
+		if d.watermark.Paused {
+			f.Missing = append(f.Missing, peers.PausedArbiter)
+		} else if d.watermark.Unavailable {
 			f.Missing = append(f.Missing, peers.Arbiter)
 		}
 		if f.View.Winner == nil || !f.Complete { // the next write must pass the watermark

@@ -41,6 +41,7 @@ type LoadedWatermark struct {
 	Watermark
 	Damaged     bool
 	Unavailable bool // the arbiter did not respond
+	Paused      bool // it is Unavailable because a recovery pauses restores
 }
 
 // readOutcome is the state of a complete read.

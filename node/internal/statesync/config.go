@@ -51,9 +51,8 @@ type Membership interface {
 	// Arbiter returns the store and the key prefix for watermarks. The store is nil if the cluster
 	// has no arbiter.
 	Arbiter() (store arbiter.Store, prefix string)
-	// ArbiterLost reports whether the arbiter may have lost registers, and no operator has accepted that yet.
-	// It reads the root register, and a failure counts as a loss.
-	ArbiterLost(context.Context) bool
+	// Paused reports whether a recovery of the arbiter, which may have lost registers, still pauses restores.
+	Paused(context.Context) (bool, error)
 }
 
 // TokenVerifier checks the fencing tokens of checkpoint writes.

@@ -149,7 +149,7 @@ func TestRestoredCheckpointsFollowMembership(t *testing.T) {
 	}
 }
 
-func (*fakeNode) ArbiterLost(context.Context) bool                          { return false }
+func (*fakeNode) Paused(context.Context) (bool, error)                      { return false, nil }
 func (*fakeNode) Arbiter() (arbiter.Store, string)                          { return nil, "" }
 func (*fakeNode) VerifyCurrent(context.Context, string, tokens.Token) error { return nil }
 

@@ -78,10 +78,14 @@ func (m *watermarks) load(
 func (s *Syncer) loadForRead(ctx context.Context, m *watermarks, k checkpoints.Key) checkpointsync.LoadedWatermark {
 	ctx, cancel := optionalContext(ctx)
 	defer cancel()
-	lost := make(chan bool, 1)
-	go func() { lost <- s.cfg.Membership.ArbiterLost(ctx) }() // a slow arbiter leaves no time for two round trips
-	mark, _, _ := m.load(ctx, k)                              // mark shows a failure
-	mark.Unavailable = <-lost || mark.Unavailable
+	loaded := make(chan checkpointsync.LoadedWatermark, 1)
+	go func() { // a slow arbiter leaves no time for two round trips
+		mark, _, _ := m.load(ctx, k) // mark shows a failure
+		loaded <- mark
+	}()
+	paused, err := s.cfg.Membership.Paused(ctx)
+	mark := <-loaded
+	mark.Paused, mark.Unavailable = paused, mark.Unavailable || paused || err != nil
 	return mark
 }
 
