@@ -152,11 +152,11 @@ func TestJobSurvivesRecoveryOfDeletedTable(t *testing.T) {
 			return strings.Contains(shown.stdout, "nightly")
 		})
 	}
-	eventually(t, 20*time.Second, "runs list reports the loss", func() bool {
-		return strings.Contains(command(t, "runs", "list", "billing", "--addr", addr).stdout, "accept-lost-runs")
+	eventually(t, 20*time.Second, "runs list reports the pause", func() bool {
+		return strings.Contains(command(t, "runs", "list", "billing", "--addr", addr).stdout, "all jobs are paused")
 	})
-	if got := command(t, "status", "--addr", addr); !strings.Contains(got.stdout, "accept-lost-runs --name neighbour") {
-		t.Errorf("got %+v, want a next step with the cluster's name", got)
+	if got := command(t, "status", "--addr", addr); !strings.Contains(got.stdout, "coordd runs resume") {
+		t.Errorf("got %+v, want the next step", got)
 	}
 	if err := os.WriteFile(ended, nil, 0o600); err != nil {
 		t.Fatal(err)

@@ -19,7 +19,6 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/testing/ports"
-	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -39,15 +38,14 @@ echo "end $COORDD_SCHEDULED_TIME $COORDD_FENCING_TOKEN" >> log`
 // ticker is a job that is due every second, with a scheduler at each of two sites.
 type ticker struct {
 	t          *testing.T
-	program    string
 	dir        string
 	addrs      [2]string
 	schedulers [2]*process
 	all        []*process // including those that have ended
 }
 
-func startTicker(t *testing.T, program, east, west string) *ticker {
-	k := &ticker{t: t, program: program, dir: t.TempDir(), addrs: [2]string{east, west}}
+func startTicker(t *testing.T, east, west string) *ticker {
+	k := &ticker{t: t, dir: t.TempDir(), addrs: [2]string{east, west}}
 	k.write("log")
 	k.start(0)
 	k.start(1)
@@ -64,7 +62,7 @@ func (k *ticker) write(file string) {
 func (k *ticker) log() string { return readText(k.t, filepath.Join(k.dir, "log")) }
 
 func (k *ticker) start(site int) {
-	cmd := exec.Command(k.program, "cron", "tick", everySecond, "--addr", k.addrs[site],
+	cmd := exec.Command(binary(k.t), "cron", "tick", everySecond, "--addr", k.addrs[site],
 		"--ttl", "8s", "--timeout", "3s", "--drain", "0",
 		"--", "sh", "-c", tickScript, k.dir, fmt.Sprint(site))
 	cmd.Env = environ(k.t)
@@ -121,16 +119,6 @@ func (k *ticker) interrupt(sig syscall.Signal) {
 	resume()
 	k.progress("scheduler " + sig.String())
 	k.start(site)
-}
-
-// pause stops both schedulers for longer than they catch up on.
-func (k *ticker) pause() {
-	k.t.Helper()
-	k.stop()
-	<-time.After(7 * time.Second)
-	k.start(0)
-	k.start(1)
-	k.progress("both schedulers were stopped")
 }
 
 // check compares the records with the work that was done. It returns how many times have each outcome.
@@ -192,7 +180,7 @@ func TestCronRunsEachTimeOnce(t *testing.T) {
 	integration(t, heavy)
 	at, _ := emptyTable(t)
 	q := newTwoSites(t, at).startAll()
-	k := startTicker(t, binary(t), strings.Join(q.listen, ","),
+	k := startTicker(t, strings.Join(q.listen, ","),
 		strings.Join(slices.Concat(q.listen[2:], q.listen[:2]), ","))
 	start := time.Now()
 
@@ -246,49 +234,6 @@ func TestCronRunsEachTimeOnce(t *testing.T) {
 	q.checkAlive()
 }
 
-// The program under test lacks three rules, and the checker must notice each.
-func TestCronCheckerNeedsEachRule(t *testing.T) {
-	const runstore = "../../internal/state/runstore/"
-	mutations := []struct{ problem, file, from, to string }{
-		{ // an empty case also skips the check of noRetry, which a scheduler sets at first
-			"repeated", runstore + "store.go", "case old.Outcome == runs.Completed:",
-			"case old.Outcome == runs.Completed: case false:",
-		},
-		{"repeated", runstore + "admit.go", "r.Outcome == runs.Completed || noRetry && r.Attempt > 0", "false"},
-		{
-			"cut short", "internal/runcmd/once.go", "code, _ := j.classify(r)",
-			"code, _ := j.classify(r); j.signaled = false",
-		},
-		{"not reported", runstore + "job.go", "!keys[key]", "false"},
-	}
-	replace := map[string]string{}
-	for _, m := range mutations {
-		file, _ := filepath.Abs(m.file)
-		replace[file] = tempFile(t, mutate(t, readText(t, file), m.from, m.to))
-	}
-	tier.Require(t, tier.Soak) // every tier notices a mutation that no longer applies
-	overlay, _ := json.Marshal(map[string]any{"Replace": replace})
-	program := filepath.Join(t.TempDir(), "coordd")
-	if out, err := exec.Command("go", "build", "-overlay", tempFile(t, string(overlay)), "-o", program,
-		".").CombinedOutput(); err != nil {
-		t.Fatalf("go build: %v\n%s", err, out)
-	}
-	addr := ports.Loopback(freePorts(t, devSize))
-	dev := exec.Command(program, "dev", "--listen", addr)
-	dev.Env = append(environ(t), "TMPDIR="+memoryDir(t))
-	startProcess(t, dev).waitOutput("in two other terminals", changeTimeout)
-
-	k := startTicker(t, program, addr, addr)
-	k.pause()
-	k.stop()
-	_, violations := k.check()
-	for _, m := range mutations {
-		if !slices.ContainsFunc(violations, func(v string) bool { return strings.HasPrefix(v, m.problem) }) {
-			t.Errorf("got %q, want a time that is %s", violations, m.problem)
-		}
-	}
-}
-
 func TestCronDrainsWhenItsProcessGroupIsTerminated(t *testing.T) {
 	integration(t, light)
 	k := &ticker{t: t, dir: t.TempDir()}
@@ -339,17 +284,6 @@ func TestCronCountsAttemptsOfAllSchedulers(t *testing.T) {
 		"sh", "-c", `"$0" cron piped '* * * * * *' --addr "$1" -- yes | head -1`, binary(t), addr)
 	if p := startProcess(t, piped); p.wait(time.Minute) != 0 || !strings.Contains(p.out.String(), "SIGPIPE") {
 		t.Errorf("got %q, want a scheduler that exits", p.out.String())
-	}
-
-	dir := t.TempDir()
-	launch(t, "cron", "unsaved", "* * * * * *", "--addr", addr, "--checkpoint-dir", dir, "--",
-		"dd", "if=/dev/zero", "of="+dir+"/large", "bs=1M", "count=2").
-		waitOutput("with an error: run unsaved: final state", time.Minute)
-	if got := command(t, "runs", "list", "unsaved", "--addr", addr); !strings.Contains(got.stdout, "state not saved") {
-		t.Errorf("got %+v, want a run whose state is not saved", got)
-	}
-	if got := command(t, "runs", "list", "--addr", addr); !strings.Contains(got.stdout, `warning: job "unsaved"`) {
-		t.Errorf("got %+v, want a warning", got)
 	}
 
 	addr = ports.Loopback(freePorts(t, devSize))

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"crypto/sha256"
 	"fmt"
 	"hash/crc32"
 	"maps"
@@ -168,24 +167,6 @@ func TestArbiterRecover(t *testing.T) {
 		t.Fatalf("got %+v, want two more names", got)
 	}
 	run(0, "creates two clusters", "--name", "warned", "--last-epoch", "7", "--members", "n1", "--shards", "2", "--yes")
-	for _, text := range []string{"accepted:", "nothing to accept"} {
-		if got := command(t, "arbiter", "accept-lost-runs", "--yes", "--endpoint", at.endpoint); got.code != 0 ||
-			!strings.Contains(got.stdout, text) {
-			t.Fatalf("got %+v, want %q", got, text)
-		}
-	}
-
-	job := sha256.Sum256([]byte("billing"))
-	item := rootItem("damaged")
-	item[fake.Key] = fake.Value{"S": fmt.Sprintf("coordd/runs/%x/7", job[:16])}
-	table.Put(item)
-	for _, text := range []string{"accepted:", "nothing to accept"} {
-		if got := command(t, "arbiter", "accept-lost-runs", "billing", "--endpoint", at.endpoint); got.code != 0 ||
-			!strings.Contains(got.stdout, text) {
-			t.Fatalf("got %+v, want %q", got, text)
-		}
-	}
-
 	run(0, "(--max-ttl plus clock drift;", "--check")
 	run(0, "1031", append(known, "--name", "long", "--max-ttl", "5m", "--yes")...)
 	run(0, "5m3s without new leases (the TTL ceiling is 5m0s", "--name", "long", "--check")
@@ -200,6 +181,16 @@ func TestArbiterRecover(t *testing.T) {
 		view, ok := clusterStatus(t, addr)
 		return ok && view.Authority.Epoch > 2055
 	})
+
+	standby := launch(t, "run", "job", "--addr", addr, "--elect", "--checkpoint-dir", t.TempDir(),
+		"--restore-wait", "1s", "--", "echo", "restored")
+	standby.waitOutput("has paused restores until coordd runs resume; campaigning again", time.Minute)
+	for _, text := range []string{"resumed runs and restores", "nothing to resume"} {
+		if got := command(t, "runs", "resume", "--addr", addr); got.code != 0 || !strings.Contains(got.stdout, text) {
+			t.Fatalf("got %+v, want %q", got, text)
+		}
+	}
+	standby.waitOutput("restored\n", time.Minute)
 }
 
 func clusterKeys(table *fake.Table) []string {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -83,4 +84,43 @@ func TestRunOnce(t *testing.T) {
 	addr = ports.Loopback(freePorts(t, devSize))
 	launch(t, "dev", "--listen", addr, "--arbiter", "none").waitOutput("in two other terminals", time.Minute)
 	want(command(t, args("a", "true")...), cli.ExitUsage, "", "needs an arbiter")
+}
+
+func TestFailedFinalSavePausesTheJob(t *testing.T) {
+	integration(t, light)
+	addr, dir := devCluster(t), filepath.Join(t.TempDir(), "state")
+	run := func(key, dir, script string, code int, text string) {
+		t.Helper()
+		got := command(t, "run", "import", "--addr", addr, "--once", key, "--checkpoint-dir", dir,
+			"--", "sh", "-c", `cd "$0" && `+script, dir)
+		if got.code != code || !strings.Contains(got.stdout+got.stderr, text) {
+			t.Fatalf("key %s: got %+v, want code %d and %q", key, got, code, text)
+		}
+	}
+	host, _ := os.Hostname()
+	paused := `is paused: key "b" ran, but its final state in ` + dir + " on " + host +
+		" is not saved: directory is larger"
+	const overflow = "truncate -s 2M large; "
+	run("a", dir, "echo a | tee cursor obsolete", 0, "")
+	run("b", dir, overflow+"echo b >cursor; rm obsolete", cli.ExitUnsaved, paused)
+	run("b", dir, "false", 0, "skipped")
+	run("c", dir, "false", cli.ExitStateLost, paused)
+	if got := command(t, "runs", "list", "--addr", addr); !strings.Contains(got.stdout, "PAUSED") ||
+		!strings.Contains(got.stdout, paused) {
+		t.Errorf("runs list: got %+v, want the pause and its reason", got)
+	}
+
+	noError(t, os.Remove(filepath.Join(dir, "large")))
+	guide := readText(t, "../../docs/guides/state-recovery.md")
+	recipe := exec.Command("sh", "-c",
+		regexp.MustCompile("(?s)## A failed final save.*?```sh(.*?)```").FindStringSubmatch(guide)[1])
+	recipe.Dir = filepath.Dir(dir)
+	recipe.Env = []string{"PATH=" + filepath.Dir(binary(t)) + ":/usr/bin:/bin", "COORDD_ADDR=" + addr}
+	startProcess(t, recipe).waitOutput(`resumed job "import"`, time.Minute)
+	run("c", t.TempDir(), `echo "[$(cat *)]"`, 0, "[b]")
+
+	// A resume alone accepts the older state.
+	run("d", dir, overflow+"echo d >cursor", cli.ExitUnsaved, "is paused")
+	command(t, "runs", "resume", "import", "--addr", addr)
+	run("e", dir, `echo "[$(cat *)]"`, 0, "[b]")
 }

@@ -59,6 +59,12 @@ func TestRunSchedule(t *testing.T) {
 	}
 
 	succeeds(start("UTC", "@yearly", "true"), `has the schedule "@yearly", but had "`+nightly)
+
+	// A first call does not run a time that is over a day old.
+	old := due.AddDate(0, 0, -2)
+	weekly := fmt.Sprintf("%d %d * * %d", old.Minute(), old.Hour(), old.Weekday())
+	succeeds(launch(t, "run", "weekly", "--addr", addr, "--schedule", weekly, "--", "false"),
+		"--once "+runs.ScheduledKey(old))
 }
 
 // Each recipe runs through the shell at two sites, with cron's bare environment.

@@ -193,7 +193,9 @@ type failingJobs struct {
 	err error
 }
 
-func (b failingJobs) Jobs(context.Context, string) ([]runs.Job, error) { return nil, b.err }
+func (b failingJobs) Jobs(context.Context, string) (runs.JobList, error) {
+	return runs.JobList{}, b.err
+}
 
 func TestStatusDoesNotHideJobsThatItCannotList(t *testing.T) {
 	for err, shown := range map[error]bool{leases.ErrUnavailable: true, leases.ErrDenied: false} {

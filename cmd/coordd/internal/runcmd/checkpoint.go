@@ -3,6 +3,7 @@ package runcmd
 import (
 	"context"
 	"fmt"
+	"path/filepath"
 	"syscall"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
@@ -19,7 +21,7 @@ import (
 const (
 	// dirKey is the default checkpoint name for --checkpoint-dir.
 	dirKey = "dir"
-	// finalSaveTimeout limits the save after the command exits, including retries.
+	// finalSaveTimeout limits the save after the command exits, unless a key must wait for the cluster.
 	finalSaveTimeout = 10 * time.Second
 )
 
@@ -29,6 +31,7 @@ const _ = uint(checkpoints.MaxValue - savedir.MaxBytes)
 // dirFlags holds --checkpoint-dir and its related flags.
 type dirFlags struct {
 	path    string // empty if checkpointing is off
+	absPath string // for an operator; check sets it, because that may hang under the lease
 	key     cli.KeyFlag
 	restore cli.Choice
 	wait    time.Duration
@@ -65,14 +68,15 @@ func (f *dirFlags) validate(lease string, given func(flag string) bool) error {
 }
 
 // check validates the directory, to fail before the lease is acquired.
-func (f *dirFlags) check() error {
+func (f *dirFlags) check() (err error) {
 	if f.path == "" {
 		return nil
 	}
 	if err := savedir.Check(f.path); err != nil {
 		return cli.Usagef("--checkpoint-dir %s: %w", f.path, err)
 	}
-	return nil
+	f.absPath, err = filepath.Abs(f.path)
+	return err
 }
 
 // restore restores the directory and returns its saver, or nil without --checkpoint-dir. It stops
@@ -125,26 +129,40 @@ func (j *job) openSaver(ctx context.Context, c *client.Client, lease *client.Lea
 	return s, nil
 }
 
-// saveFinal calls save after the command has exited. If the run completes its key, later keys depend on that state,
-// so only a repeated signal ends the call.
-func (j *job) saveFinal(s *saver, completes bool, timeout time.Duration, save func(context.Context) error) (err error) {
+// saveBriefly is the final save of a run that completes no key. s may be nil.
+func (j *job) saveBriefly(s *saver) error {
 	if s == nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeoutCause(context.Background(), timeout, fmt.Errorf("timed out after %v", timeout))
+	ctx, cancel := context.WithTimeoutCause(context.Background(), finalSaveTimeout,
+		fmt.Errorf("timed out after %v", finalSaveTimeout))
 	defer cancel()
-	if completes {
-		err = j.untilRepeatedSignal(ctx, "saving the final state first; repeat the signal to give up", save)
-	} else {
-		var sig syscall.Signal
-		sig, err = j.interruptible(ctx, save)
-		j.stopping = j.stopping || sig != 0
-		j.interrupted = j.interrupted || sig == unix.SIGINT
+	sig, err := j.interruptible(ctx, s.saveFinal)
+	j.stopping = j.stopping || sig != 0
+	j.interrupted = j.interrupted || sig == unix.SIGINT
+	return j.notSaved(err)
+}
+
+// saveWhileHeld is the final save of a run that completes its key. Later keys depend on that state, so it outlasts
+// any outage that the lease does. s may be nil.
+func (j *job) saveWhileHeld(lease *client.Lease, s *saver) error {
+	if s == nil {
+		return nil
 	}
-	if err != nil {
-		err = fmt.Errorf("run %s: final state of %s is not saved: %w", j.name, j.dir.path, err)
+	const warning = "saving the final state first; repeat the signal to give up and pause the job"
+	return j.untilRepeatedSignal(lease.Context(), warning, func(ctx context.Context) error {
+		return reportIfSlow(ctx, s.saveFinal, func(err error) {
+			j.warnf("%s", cli.OneLine(errs.Advise(j.notSaved(err), "keeping the lease and retrying")))
+		})
+	})
+}
+
+// notSaved describes the error of a final save, which may be nil.
+func (j *job) notSaved(err error) error {
+	if err == nil {
+		return nil
 	}
-	return err
+	return fmt.Errorf("run %s: final state of %s is not saved: %w", j.name, j.dir.path, err)
 }
 
 // withSaveError combines the command's error with that of the final save. The command's exit code

@@ -1,7 +1,6 @@
 package runcmd
 
 import (
-	"context"
 	"errors"
 	"testing"
 	"testing/synctest"
@@ -18,16 +17,14 @@ func TestHungFileSystemHoldsUpNothing(t *testing.T) {
 		if err := j.disk.do(0, func() error { <-thawed; return nil }); !cli.Retryable(err) {
 			t.Errorf("got %v, want an error that may be retried", err)
 		}
-		ctx, cancel := context.WithTimeout(t.Context(), finalSaveTimeout)
-		defer cancel()
-		if err := s.saveFinal(ctx); !errors.Is(err, errDiskHung) {
+		if err := s.saveFinal(t.Context()); !errors.Is(err, errDiskHung) {
 			t.Errorf("final save: got %v, want %v", err, errDiskHung)
 		}
 		if got := j.try(t.Context(), nil); got.last || !errors.Is(got.err, errDiskHung) { // nil: it must not acquire
 			t.Errorf("next term: got %+v, want a retry after %v", got, errDiskHung)
 		}
-		if s.close(); time.Since(began) != diskTimeout+finalSaveTimeout { // the save waits for a thaw
-			t.Errorf("waited for %v, want %v", time.Since(began), diskTimeout+finalSaveTimeout)
+		if s.close(); time.Since(began) < diskTimeout+finalSaveTimeout { // the save waits for a thaw
+			t.Errorf("waited for %v, want at least %v", time.Since(began), diskTimeout+finalSaveTimeout)
 		}
 		if _, err := s.dir.List(); err != nil {
 			t.Errorf("the directory was closed under the hung operation: %v", err)

@@ -55,8 +55,7 @@ type job struct {
 	connected     bool        // a serving node has been found
 	accepted      atomic.Bool // an acquire was queued or granted, so the flags suited the cluster's settings
 	stopping      bool        // a signal asked the job to stop
-	hurried       bool        // a repeated signal has ended a step after the command
-	firstSignal   time.Time   // in those steps
+	firstSignal   time.Time   // during the final save or the record of the result
 	signaled      bool        // the last command got a signal that may have made it stop early
 	interrupted   bool        // by Ctrl-C
 	leaveToExpire bool        // the lease is left to expire instead of being released

@@ -135,6 +135,7 @@ func newRunsResume() *cobra.Command {
 		Short: "End the pause of a job, or of all jobs",
 		Long: `Lets job NAME start keys again. coordd runs list shows why it is paused. If its final
 state was not saved, save that first, or the next key starts from older state.
+See "A failed final save" in docs/guides/state-recovery.md.
 
 Without NAME, it ends the pause of all runs and restores after coordd arbiter recover.
 Reconnect all sites first, or a restore may miss the latest save.

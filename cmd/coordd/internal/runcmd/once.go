@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"strconv"
 	"strings"
 	"time"
@@ -14,6 +15,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases/runs"
 )
 
@@ -140,40 +142,48 @@ func (j *job) onceEnv() []string {
 	return env
 }
 
-// saveAndFinish saves the final state, records the command's result and closes s. The result does not wait for a
-// save that fails, because a crash would then repeat the key. It outlasts an outage, so the save is retried after it.
+// saveAndFinish saves the final state, records the command's result and closes s. A command that was stopped or killed
+// has no result, even if it exited with 0, because it may have done any part of its work.
 func (j *job) saveAndFinish(c *client.Client, lease *client.Lease, s *saver, r supervisor.Result) (outcome, error) {
 	defer s.close()
-	exit, _ := j.classify(r)
-	completes := j.once.key != "" && exit == 0 && !j.signaled && !r.CutShort
-	saveErr := j.saveFinal(s, completes, finalSaveTimeout, s.saveFinal)
-	outcome, recordErr := j.finishRun(c, lease, r, saveErr)
-	return outcome, errors.Join(saveErr, recordErr)
-}
-
-// finishRun records the command's result. A command that was stopped or killed has none, even if it
-// exited with 0, because it may have done any part of its work. It returns an error if the command
-// succeeded but the key is not recorded as completed.
-func (j *job) finishRun(c *client.Client, lease *client.Lease, r supervisor.Result, saveErr error) (outcome, error) {
 	code, _ := j.classify(r)
 	switch {
 	case j.signaled && code == 0:
-		return interrupted, j.notCompleted("a signal asked the command to stop; run it again")
+		return interrupted, errors.Join(j.saveBriefly(s),
+			j.notCompleted("a signal asked the command to stop; run it again"))
 	case j.signaled || r.Lost || r.TimedOut || r.SupervisorKilled || r.Status.Signaled():
-		return interrupted, nil
+		return interrupted, j.saveBriefly(s)
 	case code != 0:
-		return failed, j.recordResult(c, lease, failure(code))
+		return failed, errors.Join(j.saveBriefly(s), j.recordResult(c, lease, failure(code)))
 	case r.CutShort:
-		return interrupted, j.notCompleted("some of its processes had not finished")
+		return interrupted, errors.Join(j.saveBriefly(s), j.notCompleted("some of its processes had not finished"))
+	case j.once.key == "":
+		return completed, j.saveBriefly(s)
 	}
-	var success runs.Result
+	return j.completeKey(c, lease, s)
+}
+
+// completeKey saves the final state and records the key as completed. If the save fails, it also pauses the job,
+// because the next key would start from older state. Leaving the key open would repeat its work at every retry.
+func (j *job) completeKey(c *client.Client, lease *client.Lease, s *saver) (outcome, error) {
+	var result runs.Result
+	saveErr := j.saveWhileHeld(lease, s)
 	if saveErr != nil {
-		success.Pause = cli.OneLine(saveErr)
+		result.Pause = j.pauseReason(saveErr)
 	}
-	if err := j.recordResult(c, lease, success); err != nil {
-		return interrupted, err
+	if err := j.recordResult(c, lease, result); err != nil {
+		return interrupted, errors.Join(j.notSaved(saveErr), err)
 	}
-	return completed, nil
+	return completed, runs.Pause{Lease: j.name, Reason: result.Pause}.Err()
+}
+
+// pauseReason tells an operator where the only copy of the state is.
+func (j *job) pauseReason(saveErr error) string {
+	host, _ := os.Hostname()
+	cause, _ := errs.Split(saveErr)
+	reason := fmt.Sprintf("key %q ran, but its final state in %s on %s is not saved: %s",
+		j.once.key, j.dir.absPath, host, cause)
+	return strings.ToValidUTF8(reason[:min(len(reason), runs.MaxReason)], "") // a file name can have any bytes
 }
 
 func failure(code int) runs.Result { return runs.Result{Failed: true, ExitCode: uint8(code)} }
@@ -234,7 +244,6 @@ func (j *job) untilRepeatedSignal(ctx context.Context, warning string, do func(c
 				j.stopOn(sig.(unix.Signal))
 				j.warnf("run %s: %s", j.name, warning)
 			case time.Since(j.firstSignal) > duplicateSignal:
-				j.hurried = true
 				cancel(&cli.SignalError{Signal: sig.(unix.Signal)})
 			}
 		}

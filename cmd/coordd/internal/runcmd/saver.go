@@ -67,13 +67,6 @@ const (
 // putError marks an error from the cluster, as opposed to the file system.
 type putError struct{ error }
 
-func (e *putError) Error() string {
-	if errors.Is(e.error, peers.ErrUnconfirmed) {
-		return e.error.Error() + "; use --confirm local to accept a single copy"
-	}
-	return e.error.Error()
-}
-
 func (e *putError) Unwrap() error { return e.error }
 
 func (s *saver) lock(ctx context.Context) error {
@@ -136,9 +129,11 @@ func (s *saver) open(
 	completeCtx, cancel := cli.WithFlagTimeout(ctx, f.wait, "--restore-wait")
 	defer cancel()
 	saved, err := c.CheckpointOf(completeCtx, s.job.name, token, proof, opts...)
-	switch {
+	switch e, ok := errors.AsType[*checkpoints.IncompleteError](err); {
 	case err == nil || ctx.Err() != nil || !cli.Retryable(err) && !errors.Is(err, checkpoints.ErrStateLost):
 		return saved, err
+	case f.restore.Value != restoreAny && ok && e.Paused():
+		return nil, e
 	case f.restore.Value != restoreAny && cli.Retryable(err):
 		return nil, errs.Advise(err, "bring those back, or use --restore any to accept possibly older state")
 	case f.restore.Value != restoreAny:
@@ -230,6 +225,9 @@ func (s *saver) save(ctx context.Context) error {
 	if s.saved == nil || !bytes.Equal(data, s.saved) {
 		if err := s.checkpoint.Put(ctx, data); err != nil {
 			s.saved = nil // the write may have reached a node
+			if errors.Is(err, peers.ErrUnconfirmed) {
+				err = errs.Advise(err, "use --confirm local to accept a single copy")
+			}
 			return &putError{err}
 		}
 		_ = s.recordSaved(files) // on failure, the next restore just keeps extra backups
@@ -301,17 +299,21 @@ func problemOf(err error) saveProblem {
 	return problemInvalid
 }
 
-// saveFinal saves the directory after all writers have exited. It retries temporary errors until
-// ctx is done.
+// saveFinal saves the directory after all writers have exited. It retries temporary errors until ctx is done, but
+// those of the file system for at most finalSaveTimeout, so that one host cannot keep the lease forever.
 func (s *saver) saveFinal(ctx context.Context) error {
 	s.read = savedir.Listing{} // force a read: writes through mmap may not change file attributes
-	for lastErr := error(nil); ; {
+	for began, lastErr := time.Now(), error(nil); ; {
 		err := s.save(ctx)
 		if lastErr == nil || err == nil || ctx.Err() == nil { // ignore a canceled try
 			lastErr = err
 		}
-		if transient := problemOf(err) == problemChanging || cli.Retryable(err); !transient ||
-			!cli.Sleep(ctx, saveInterval) {
+		denied := cli.ExitCode(err) == cli.ExitDenied // credentials or a policy may be changing
+		retry, delay := problemOf(err) == problemChanging || cli.Retryable(err) || denied, saveInterval
+		if time.Since(began) >= finalSaveTimeout {
+			retry, delay = retry && problemOf(err) == problemUnconfirmed, saveRetryDelay
+		}
+		if !retry || !cli.Sleep(ctx, delay) {
 			return lastErr
 		}
 	}

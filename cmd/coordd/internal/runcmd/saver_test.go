@@ -17,7 +17,6 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -31,28 +30,12 @@ type fakeCluster struct {
 
 func (l fakeCluster) Checkpoints() checkpoints.Backend { return l.of }
 
-func (l fakeCluster) Runs() runs.Backend { return noRuns{down: l.of.runsDown} }
-
-// noRuns is the backend of a cluster without an arbiter, or with one that is down.
-type noRuns struct {
-	runs.Backend
-	down bool
-}
-
-func (r noRuns) List(context.Context, runs.ListRequest) (runs.Page, error) {
-	if r.down {
-		return runs.Page{}, &leases.UnavailableError{Reason: "the arbiter is down"}
-	}
-	return runs.Page{}, leases.ErrInvalid
-}
-
 type fakeCheckpoints struct {
 	checkpoints.Backend
-	down     bool     // fail every read
-	missing  []string // members that a read does not reach
-	lost     bool
-	runsDown bool // fail reads of the run records
-	values   []checkpoints.Value
+	down    bool     // fail every read
+	missing []string // members that a read does not reach
+	lost    bool
+	values  []checkpoints.Value
 }
 
 func (s fakeCheckpoints) Get(
@@ -154,14 +137,6 @@ func TestSaverRestore(t *testing.T) {
 		{
 			name: "down with --restore any", stored: fakeCheckpoints{down: true}, any: true, code: cli.ExitUnavailable,
 			left: "b=1", wantText: "cluster is down",
-		},
-		{
-			name: "no run records", stored: fakeCheckpoints{runsDown: true}, code: cli.ExitUnavailable, left: "b=1",
-			wantText: "cannot check whether a key",
-		},
-		{
-			name: "no run records with --restore any", stored: fakeCheckpoints{runsDown: true}, any: true,
-			wantText: "cannot check whether a key",
 		},
 		{
 			name: "not a directory", stored: fakeCheckpoints{values: []checkpoints.Value{invalid}},
@@ -395,6 +370,7 @@ func TestFinalSaveRetriesTemporaryErrors(t *testing.T) {
 		{"saved", nil, 1, nil},
 		{"unconfirmed at first", []error{errStored, errStored}, 3, nil},
 		{"unreachable at first", []error{leases.ErrUnavailable}, 2, nil},
+		{"denied at first", []error{leases.ErrDenied}, 2, nil},
 		{"stale", []error{stale}, 1, checkpoints.ErrStale},
 		{"no room", []error{&leases.ExhaustedError{Resource: "bytes", Limit: 1}}, 1, leases.ErrExhausted},
 	} {

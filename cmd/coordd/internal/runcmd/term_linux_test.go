@@ -32,10 +32,8 @@ type outageJob struct {
 	t                     *testing.T
 	job                   *job
 	script                string // the job's command
-	noKey                 bool   // run without --once
 	startDown, finishDown atomic.Bool
 	savesDown             atomic.Bool
-	failedSaves           atomic.Int64
 	holder                atomic.Pointer[runs.Holder] // of the latest call that failed
 	session               leases.ID                   // of the job's client
 	ended                 chan term
@@ -85,7 +83,7 @@ func (o *outageJob) Checkpoints() checkpoints.Backend {
 
 func (c outageCheckpoints) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
 	if c.o.savesDown.Load() {
-		c.o.failedSaves.Add(1)
+		c.o.holder.Store(&runs.Holder{Ref: leases.Ref{Name: p.Key.Lease, Token: p.Token}})
 		return peers.Receipt{}, errArbiterDown
 	}
 	return c.Backend.Put(ctx, p, want)
@@ -109,7 +107,7 @@ func (o *outageJob) start(name, flags string) {
 	fs := pflag.NewFlagSet("run", pflag.PanicOnError)
 	o.job.register(fs)
 	_ = fs.Parse(strings.Fields("--timeout 2s " + flags))
-	if !o.noKey && !fs.Changed("once") {
+	if !fs.Changed("once") {
 		_ = fs.Set("once", "key")
 	}
 	if err := o.job.validate(name, fs.Changed); err != nil {
@@ -153,6 +151,14 @@ func (o *outageJob) want(outcome outcome, code int) {
 	case <-time.After(time.Minute):
 		o.t.Fatalf("the term has not ended: %q", o.stderr.String())
 	}
+}
+
+// failFinalSave starts the job while saves fail, and waits until it retries the final one.
+func (o *outageJob) failFinalSave(name string) {
+	o.t.Helper()
+	o.savesDown.Store(true)
+	o.start(name, "--ttl 9s --checkpoint-dir "+o.t.TempDir())
+	o.await("keeping the lease")
 }
 
 // startNode starts a cluster of one member with an arbiter.
@@ -219,6 +225,30 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.await("lease lost; still trying")
 			o.finishDown.Store(false)
 			o.want(completed, 0)
+		},
+		"final-save": func(o *outageJob, name string) {
+			o.failFinalSave(name)
+			o.job.signals <- unix.SIGTERM
+			o.await("saving the final state first")
+			<-time.After(finalSaveTimeout + saveRetryDelay)
+			o.savesDown.Store(false)
+			o.want(completed, 0)
+			o.wantRecord(false)
+		},
+		"final-save-loses-the-lease": func(o *outageJob, name string) {
+			o.failFinalSave(name)
+			o.endLease()
+			o.want(completed, cli.ExitUnsaved)
+			o.wantRecord(true)
+		},
+		"final-save-abandoned": func(o *outageJob, name string) {
+			o.failFinalSave(name)
+			o.job.signals <- unix.SIGTERM
+			o.await("repeat the signal")
+			<-time.After(2 * duplicateSignal)
+			o.job.signals <- unix.SIGTERM
+			o.want(completed, cli.ExitUnsaved)
+			o.wantRecord(true)
 		},
 		"finish-abandoned": func(o *outageJob, name string) {
 			o.finishDown.Store(true)

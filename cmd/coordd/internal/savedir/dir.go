@@ -125,9 +125,6 @@ func (d *Dir) Lock(ctx context.Context) error {
 	}
 }
 
-// Unlock releases the lock of Lock.
-func (d *Dir) Unlock() error { return unix.Flock(int(d.self.Fd()), unix.LOCK_UN) }
-
 const noLimit = 0
 
 // names returns the sorted names of the entries to save. It fails if there are more than limit.

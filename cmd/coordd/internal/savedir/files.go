@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/coordd/coordd/internal/binenc"
+	"github.com/coordd/coordd/internal/errs"
 )
 
 // Limits on a saved directory.
@@ -60,11 +61,11 @@ func (f Files) Encode() ([]byte, error) {
 }
 
 func tooMany() error {
-	return fmt.Errorf("directory has more than %d files; keep only the files needed to resume", maxFiles)
+	return errs.Errorf(nil, "directory has more than %d files; keep only the files needed to resume", maxFiles)
 }
 
 func tooLarge(largest string, size int64) error {
-	return fmt.Errorf("directory is larger than %d bytes, and %s has %d; keep only the files needed to resume",
+	return errs.Errorf(nil, "directory is larger than %d bytes, and %s has %d; keep only the files needed to resume",
 		MaxBytes, largest, size)
 }
 

@@ -124,9 +124,6 @@ func (d *Dir) mark(token string) error {
 		"If it is no longer running, the restore was\n"+
 		"interrupted and the files may be inconsistent. Run coordd run --checkpoint-dir again to restore them.\n",
 		token)
-	if err := d.remove(runName); err != nil {
-		return err
-	}
 	if err := d.write(File{Name: markerName, Mode: 0o600, Data: []byte(text)}, true); err != nil {
 		return err
 	}

@@ -6,20 +6,17 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"encoding/hex"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
 	"os"
-	"slices"
 )
 
 // Names of this package's own files. They start with a dot, so they are never saved.
 const (
 	savedName    = ".coordd-saved"     // digests of the files last saved or restored
 	markerName   = ".coordd-restoring" // exists while the directory may be inconsistent
-	runName      = ".coordd-run"       // see Mark
 	tempName     = ".coordd-aside"     // the file being written
 	probeName    = ".coordd-probe"
 	backupPrefix = ".before-" // followed by a token; holds unsaved files after a restore
@@ -81,69 +78,9 @@ func (d *Dir) readDigests() (saved []digest) {
 	return saved
 }
 
-// Mark names the run whose state the directory has. The next Restore removes it.
-type Mark struct {
-	Token      string   `json:"token"`
-	Checkpoint string   `json:"checkpoint"` // the name that the state is saved under
-	Files      []string `json:"files"`      // nil if unknown; see MarkUnsaved
-}
-
-// Mark records that a run is about to use the directory. It does not sync.
-func (d *Dir) Mark(m Mark) error { return d.writeMark(m, false) }
-
-func (d *Dir) writeMark(m Mark, sync bool) error {
-	data, _ := json.Marshal(m) // it has only strings
-	return d.write(File{Name: runName, Mode: 0o600, Data: data}, sync)
-}
-
-// MarkUnsaved is Mark for a final state that has no other copy. It syncs the files, and records their names.
-func (d *Dir) MarkUnsaved(m Mark) error {
-	names, err := d.names(noLimit)
-	if err == nil {
-		m.Files = append([]string{}, names...)
-	}
-	for _, name := range names {
-		f, _, openErr := d.open(name)
-		if openErr == nil { // a save reports the others
-			err = errors.Join(err, f.Sync(), f.Close(), d.step("synced "+name))
-		}
-	}
-	return errors.Join(err, d.writeMark(m, true), d.sync(""))
-}
-
-// ReadMark returns the mark, which is zero if there is none, and a file of the last save that may have been removed
-// since the run ended. If a full disk prevented MarkUnsaved, that is any missing one.
-func (d *Dir) ReadMark(saved Files) (m Mark, removed string, err error) {
-	f, _, err := d.open(runName)
-	if errors.Is(err, fs.ErrNotExist) {
-		return m, "", nil
-	} else if err != nil {
-		return m, "", err
-	}
-	defer f.Close()
-	if json.NewDecoder(f).Decode(&m) != nil {
-		return Mark{}, "", nil
-	}
-	names, err := d.names(noLimit)
-	for _, f := range saved {
-		if !slices.Contains(names, f.Name) && (m.Files == nil || slices.Contains(m.Files, f.Name)) {
-			return m, f.Name, err
-		}
-	}
-	return m, "", err
-}
-
-// remove removes a file if it exists.
-func (d *Dir) remove(name string) error {
-	if err := d.root.Remove(name); !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	return nil
-}
-
 // create creates a new file, first removing any leftover from a killed process.
 func (d *Dir) create(name string) (*os.File, error) {
-	if err := d.remove(name); err != nil {
+	if err := d.root.Remove(name); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
 	}
 	return d.root.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
