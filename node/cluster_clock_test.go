@@ -69,7 +69,7 @@ func TestJobsFollowMostMembersClocks(t *testing.T) {
 	for _, offsets := range [][]time.Duration{{year, 0, 0, 0}, {-year, 0, 0, 0}, {-year, -year, 0, 0}, {year, year, 0, 0}} {
 		s.set(offsets...)
 		s.awaitOffsets(offsets...)
-		job := must(c.SetSchedule(timeout(t), "a", daily))
+		job := must(c.SetSchedule(timeout(t), "a", daily, time.Now()))
 		run, _, err := c.RunOnce(timeout(t), "b", offsets[0].String()+offsets[1].String(),
 			func(context.Context, runs.Run) error { return nil })
 		if err != nil || max(time.Since(job.Now).Abs(), time.Since(run.StartedAt).Abs()) > time.Minute {

@@ -221,7 +221,7 @@ func TestStoreProblems(t *testing.T) {
 		},
 		{down("table! blob! pg", "no majority (a; b)", false), "no majority (a; b)", "coordd arbiter check"},
 		{down("table!", arbiter.ErrNoStore.Error(), false), "does not exist", "coordd arbiter init"},
-		{blocked, "run --once starts no job and no checkpoint is restored", "coordd arbiter accept-lost-runs"},
+		{blocked, "all runs and restores are paused", "coordd runs resume"},
 		{cluster(twoClouds, "table! blob"), "n1 cannot use the arbiter", "coordd arbiter remove"},
 	} {
 		got := Assess(c.status)

@@ -469,7 +469,7 @@ func TestListsGiveWayToATakeover(t *testing.T) {
 			for range 5 {
 				callers.Go(func() {
 					for ; ctx.Err() == nil; pause(ctx, 200*time.Millisecond) {
-						c.Node(i).Runs().List(ctx, runs.ListRequest{Lease: "job", Limit: 1})
+						c.Node(i).Runs().List(ctx, runs.ListRequest{Lease: "job", Limit: runs.MaxPage})
 					}
 				})
 			}
@@ -550,7 +550,7 @@ func TestRunsAreListedThroughASmallArbiter(t *testing.T) {
 		defer conn.Close()
 		ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 		defer cancel()
-		if _, err := conn.Runs().List(ctx, runs.ListRequest{Lease: "job", Limit: 1}); err != nil {
+		if _, err := conn.Runs().List(ctx, runs.ListRequest{Lease: "job", Limit: runs.MaxPage}); err != nil {
 			l.Violationf("%w", err)
 		}
 	})

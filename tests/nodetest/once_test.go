@@ -14,7 +14,6 @@ import (
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
-	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
@@ -148,7 +147,7 @@ func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
 			l.Release(c.within(time.Second))
 
 			r := registers.Recovery{Store: c.arbiter, Name: "coordd"}
-			root, err := r.Plan(t.Context(), time.Now())
+			_, err = r.Plan(t.Context(), time.Now())
 			if err := cmp.Or(err, r.Apply(t.Context())); err != nil {
 				t.Fatal(err)
 			}
@@ -158,19 +157,19 @@ func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
 				once("monday", false, runs.ErrPaused)
 			}
 			once("tuesday", false, runs.ErrPaused)
-			wantStatus := func(blocked bool) {
+			wantStatus := func(paused bool) {
 				t.Helper()
 				time.Sleep(authority.DefaultLease)
 				for i := range c.Size() {
-					if got := c.Node(i).Status().Authority.RunsPaused; got != blocked {
-						t.Errorf("%s lost: node %d reports blocked runs = %v", lost, i, got)
+					if got := c.Node(i).Status().Authority.RunsPaused; got != paused {
+						t.Errorf("%s lost: node %d reports paused runs = %v", lost, i, got)
 					}
 				}
 			}
 			wantStatus(true)
-			got, err := runstore.AcceptLoss(t.Context(), c.arbiter, "coordd", root.RunsLost, time.Now())
-			if !got || err != nil {
-				t.Errorf("%s lost: accepting returned %v, %v", lost, got, err)
+			records, _ := worker.Runs()
+			if got, err := records.Resume(c.within(time.Minute), ""); got.Since.IsZero() || err != nil {
+				t.Errorf("%s lost: resuming returned %v, %v", lost, got, err)
 			}
 			wantStatus(false)
 			once("tuesday", true, nil)

@@ -93,11 +93,11 @@ func TestRunsAndListsWorkWithSlowArbiter(t *testing.T) {
 		})
 		step("schedule", 6*time.Second, func(ctx context.Context) error {
 			s, _ := runs.ParseSchedule("0 3 * * *")
-			_, err := worker.SetSchedule(ctx, "nightly", s)
+			_, err := worker.SetSchedule(ctx, "nightly", s, time.Now())
 			return err
 		})
 		step("list runs", 7*time.Second, func(ctx context.Context) error {
-			_, err := records.List(ctx, runs.ListRequest{Lease: "billing", Limit: 10})
+			_, err := records.List(ctx, runs.ListRequest{Lease: "billing", Limit: runs.MaxPage})
 			return err
 		})
 		step("list jobs", 3*time.Second, func(ctx context.Context) error {
@@ -125,7 +125,7 @@ func TestMemberThatIsDownTakesNoTimeFromListOfRuns(t *testing.T) {
 		defer closeWorker()
 		records, _ := worker.Runs()
 		began := time.Now()
-		_, err := records.List(c.within(cliTimeout), runs.ListRequest{Lease: "billing", Limit: 10})
+		_, err := records.List(c.within(cliTimeout), runs.ListRequest{Lease: "billing", Limit: runs.MaxPage})
 		if took := time.Since(began); err != nil || took > cliTimeout/2 {
 			t.Errorf("got %v after %v, want success at the first member that is up", err, took)
 		}
@@ -155,7 +155,7 @@ func TestTimeoutsNameSlowArbiter(t *testing.T) {
 				check("start within "+key, err)
 			}
 		}
-		_, err = records.List(c.within(3*time.Second), runs.ListRequest{Lease: "billing", Limit: 10})
+		_, err = records.List(c.within(3*time.Second), runs.ListRequest{Lease: "billing", Limit: runs.MaxPage})
 		check("list runs", err)
 		if c.Root().Mode == authority.Fallback {
 			for _, err := range worker.Pages(c.within(time.Second), "") {
@@ -295,7 +295,7 @@ func TestWorkThatNeverBeganIsNotInterrupted(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		_, _, err := worker.RunOnce(ctx, "billing", "tuesday", func(context.Context, runs.Run) error {
 			cancel()
-			return nil
+			return ctx.Err()
 		})
 		if !errors.Is(err, context.Canceled) {
 			t.Fatal(err)
@@ -306,10 +306,11 @@ func TestWorkThatNeverBeganIsNotInterrupted(t *testing.T) {
 		for key, want := range map[string]runs.Run{
 			"monday": {Attempt: 1, Outcome: runs.Failed}, "tuesday": {Attempt: 2, Outcome: runs.Interrupted},
 		} {
-			ctx := c.within(5500 * time.Millisecond) // ends after the record is written, but before it is listed
+			ctx, cancel := context.WithCancel(t.Context())
+			time.AfterFunc(4*slowRoundTrip, cancel) // after the record is written, but before it is listed
 			_, ran, err := worker.RunOnce(ctx, "billing", key, func(context.Context, runs.Run) error { return nil })
 			if ran || err == nil {
-				t.Fatalf("%s: got %v, %v, want a start that times out", key, ran, err)
+				t.Fatalf("%s: got %v, %v, want a canceled start", key, ran, err)
 			}
 			page, err := records.List(c.within(cliTimeout), runs.ListRequest{Lease: "billing", Key: key, Limit: 1})
 			if err != nil || len(page.Runs) != 1 || page.Runs[0].Attempt != want.Attempt ||
@@ -378,7 +379,7 @@ func TestListOfRunsWorksWithDistantStores(t *testing.T) {
 		})
 		c.expect("run", err, nil)
 		began := time.Now()
-		_, err = records.List(c.within(cliTimeout/2), runs.ListRequest{Lease: "billing", Limit: 10})
+		_, err = records.List(c.within(cliTimeout/2), runs.ListRequest{Lease: "billing", Limit: runs.MaxPage})
 		if err != nil { // the first member needs more than half of that
 			c.Violationf("got %v after %v, want a list within half of the default timeout", err, time.Since(began))
 		}

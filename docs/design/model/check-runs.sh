@@ -25,7 +25,7 @@ I8  | R is read before the record (O5)                   | -DLOSS=1 -DM_ROOTFIRS
 I8  | a recovery does not pause runs (O5)                | -DLOSS=1 -DM_NOMARK
 I8  | a resume covers later recoveries (O5)              | -DLOSS=2 -DM_RESUMEALL
 I8  | a damaged bucket counts as empty (O5)              | -DLOSS=1 -DM_DAMAGED
-I8  | a bucket is reset before R is replaced (O5)        | -DLOSS=1 -DM_RESETFIRST
+I8  | a bucket is reset before its job pauses (O5)       | -DLOSS=1 -DM_RESETFIRST
 I8  | a time before the recovery needs no clear (O5)     | -DLOSS=1 -DSCHEDULED -DM_NOCUTOFF
 I8  | a clear from before the recovery counts (O5)       | -DLOSS=1 -DSCHEDULED -DCLEAR -DM_OLDCLEAR
 I10 | a paused job starts (O5)                           | -DPAUSE -DM_NOPAUSE

@@ -4,7 +4,7 @@
    CLEAR      an operator clears the key once
    PAUSE      results may carry a pause reason, and an operator resumes the job once
    DUPLICATE  one request is delivered twice
-   LOSS=n     the record is lost n times, each followed by a recovery
+   LOSS=n     the record is lost n times, each followed by a recovery or a pause of the job
    SCHEDULED  the key is a scheduled time before every recovery */
 #ifndef ONLY
 #define ONLY 0
@@ -20,12 +20,13 @@
 
 mtype = { none, started, failed, completed, cleared };
 
-/* The bucket. stamp is the time of the start or clear, as the number of recoveries before it. */
+/* The bucket. stamp is the time of the start or clear, as the number of losses found before it. */
 mtype outcome = none;
 byte token, number, stamp, version;
 bool damaged;
 
 bool paused, jobDamaged; /* the job register */
+byte jobLost, found;     /* when a damaged bucket was last found; the current time */
 bool rootLost;           /* R is missing or below its floor */
 byte runsLost, resumed;  /* in R, and in the cluster's register */
 byte issued, holder;     /* the last token, and the one that holds the lease */
@@ -82,7 +83,7 @@ inline checkJob() {
 #elif defined(M_JOBDAMAGED)
   !paused
 #else
-  !paused && !jobDamaged
+  atomic { !paused && !jobDamaged; epoch = (jobLost > epoch -> jobLost : epoch) }
 #endif
 }
 
@@ -115,7 +116,7 @@ inline start() {
 #if defined(LOSS) && !defined(M_ROOTFIRST)
      checkCluster();
 #endif
-#if defined(PAUSE) && !defined(M_JOBFIRST)
+#if (defined(PAUSE) || defined(LOSS)) && !defined(M_JOBFIRST)
      checkJob();
 #endif
 #if defined(M_OLDCLEAR)
@@ -247,7 +248,7 @@ active proctype clear() { /* O6 */
   atomic {
     UNCHANGED;
     CHECK(8, outcome != started || holder != token);
-    outcome = cleared; stamp = runsLost; version++;
+    outcome = cleared; stamp = found; version++;
 #ifdef M_DELETE
     outcome = none; token = 0; number = 0;
 #endif
@@ -283,14 +284,20 @@ active proctype loseAndRecover() {
 #ifdef M_RESETFIRST
      damaged = false;
 #endif
-     atomic {
+     if
+     :: rootLost ->
+        atomic {
+          found++; rootLost = false;
 #ifndef M_NOMARK
-       runsLost++;
+          runsLost = found
 #endif
-       rootLost = false
-     };
-     damaged = false;
-     atomic { resumed = runsLost; accepted = losses }
+        };
+        atomic { resumed = runsLost; accepted = losses }
+     :: else ->
+        atomic { found++; paused = true; jobLost = found };
+        damaged = false;
+        atomic { paused = false; accepted = losses }
+     fi
   od
 }
 #endif

@@ -67,7 +67,7 @@ func TestOldTableDoesNotDisplaceNewerFloors(t *testing.T) {
 func TestEncodingIsFixed(t *testing.T) {
 	s := Scope{Table: new(Table), Cluster: leases.ID{1}}
 	s.Raise("coordd/root", 1<<32+2)
-	const want = "2f7b8801f77f766200000001000000020000000000000001"
+	const want = "637bc0c69501f9dc00000001000000020000000000000001"
 	if data, _ := s.Table.Since(0, 1); fmt.Sprintf("%x", data) != want {
 		t.Errorf("got %x, want %s", data, want)
 	}

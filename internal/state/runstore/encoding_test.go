@@ -12,21 +12,10 @@ import (
 // a format" in CONTRIBUTING.md. An older member drops unknown fields when it writes.
 func TestEncodingIsFixed(t *testing.T) {
 	owner := leases.Owner{Label: "l", Site: "s", Host: "h", PID: 1}
-	records := []record{{"key", runs.Completed, 2, owner, 3, runs.Failed, 4, 5, 6, 7, ""}} // Checkpoint may be dropped
-	schedule := scheduleState{"@daily", 1, "@hourly", "@weekly", 2, 3, 4}
-	j := job{
-		schedule,
-		5,
-		6,
-		records,
-		true,
-		"@monthly",
-		"id",
-		"",
-		0,
-		false,
-	} // ClearedKey, Trimmed and Whole may be dropped
+	records := []record{{"key", runs.Completed, 2, owner, 3, runs.Failed, 4, 5, 6, 7}}
+	state := jobState{schedules{[]scheduleVersion{{"@daily", 1, 2}}, 3, 4, 5, "@hourly", []int64{6}}, "why", 7, 8}
+	r := register{Format: format}
 	golden.Encodings(t, "runs-level1",
-		encode(bucket{Format: format, Lease: "job", Records: records}),
-		encode(jobShard{Format: format, Jobs: map[string]*job{"job": &j}}))
+		encode(bucket{r, "job", records}), encode(job{r, state, 1, []int{2}, 3}), encode(resumption{r, 1, Recovery{}}),
+		encode(jobShard{register: r, Jobs: map[string]*summary{"job": {state, records, 1, 2, 3}}}))
 }

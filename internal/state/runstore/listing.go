@@ -49,7 +49,7 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 		if b, err = s.load(ctx, req.Lease, bucketOf(req.Key)); b.get(req.Key).Outcome != "" {
 			page.Runs = []runs.Run{b.get(req.Key)}
 		}
-	} else if c.job.exists() {
+	} else {
 		page, err = s.loadPage(ctx, req, c.job)
 	}
 	if err != nil {
@@ -66,7 +66,7 @@ func (s *Store) loadPage(ctx context.Context, req runs.ListRequest, j job) (runs
 	oldest, newest := now.Add(-s.cfg.Retention), now
 	if req.After == "" && req.Limit <= runs.MaxRecent {
 		shard, err := s.loadShard(ctx, shardOf(req.Lease))
-		if err != nil {
+		if err != nil || !j.exists() {
 			return runs.Page{}, err
 		}
 		e := shard.summary(req.Lease, job{})

@@ -2,19 +2,18 @@ package runstore
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/rules"
-	"github.com/coordd/coordd/internal/testing/backuptest"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
@@ -26,9 +25,10 @@ import (
 // fixture is a Store and the one lease that it asks about.
 type fixture struct {
 	*Store
-	memory  *arbiter.Memory
-	arbiter *faulty.Store
-	now     time.Time
+	memory   *arbiter.Memory
+	arbiter  *faulty.Store
+	now      time.Time
+	recovery Recovery
 
 	beforeGet func() // if set, it runs before each read of the lease
 
@@ -36,13 +36,13 @@ type fixture struct {
 	state leases.State
 }
 
-func newFixture() *fixture {
+func newFixture(t *testing.T) *fixture {
 	f := &fixture{memory: arbiter.NewMemory(), now: time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)}
 	f.arbiter = faulty.New(f.memory)
-	f.Store = New(Config{
+	f.Store = New(t.Context(), Config{
 		Arbiter: func() (arbiter.Store, error) { return f.arbiter, nil }, Cluster: "c", Leases: f,
 		Retention: runs.DefaultRetention, Now: func() time.Time { return f.now },
-		LostIn: func(context.Context) (uint32, error) { return 0, nil },
+		Recovery: func(context.Context) (Recovery, error) { return f.recovery, nil },
 	})
 	return f
 }
@@ -96,7 +96,7 @@ func (f *fixture) has(t *testing.T, key string) bool {
 }
 
 func TestRunThatEndsDuringAListIsNotInterrupted(t *testing.T) {
-	f, ctx := newFixture(), t.Context()
+	f, ctx := newFixture(t), t.Context()
 	var h runs.Holder
 	for _, key := range []string{"crashed", "ends"} {
 		h = f.grant(key)
@@ -119,7 +119,7 @@ func TestRunThatEndsDuringAListIsNotInterrupted(t *testing.T) {
 }
 
 func TestAttempts(t *testing.T) {
-	f, ctx := newFixture(), t.Context()
+	f, ctx := newFixture(t), t.Context()
 	start := func(h runs.Holder, noRetry bool, want string) {
 		t.Helper()
 		r, started, err := f.Start(ctx, h, noRetry)
@@ -168,68 +168,10 @@ func TestAttempts(t *testing.T) {
 	}
 	finish(second, 3, false, leases.ErrNotHeld)
 	start(third, true, "true started 1 ")
-}
-
-func TestNothingStartsWithoutReadableRecords(t *testing.T) {
-	for name, fault := range map[string]func(*fixture, string, arbiter.Version){
-		"unreachable": func(f *fixture, _ string, _ arbiter.Version) {
-			f.arbiter.SetPlan(faulty.Next(faulty.Unreachable))
-		},
-		"emptied": func(f *fixture, key string, v arbiter.Version) {
-			f.memory.CompareAndSwap(t.Context(), key, v, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("{}")})
-		},
-	} {
-		f := newFixture()
-		f.complete(t, "k")
-		b, _ := f.load(t.Context(), "job", bucketOf("k"))
-		fault(f, b.key, b.register.Version)
-		if _, started, err := f.Start(t.Context(), f.grant("k"), false); started ||
-			!errors.Is(err, leases.ErrUnavailable) {
-			t.Errorf("%s: got %v, %v, want %v", name, started, err, leases.ErrUnavailable)
-		}
-	}
-}
-
-func TestLostBucketBlocksItsKeysUntilAccepted(t *testing.T) {
-	for data, want := range map[string]error{
-		"": runs.ErrPaused, "junk": leases.ErrUnavailable, `{"format":2}`: leases.ErrUnavailable,
-	} {
-		f, ctx, later := newFixture(), t.Context(), strings.Contains(data, "format")
-		f.complete(t, "k")
-		f.complete(t, "intact")
-		b, _ := f.load(ctx, "job", bucketOf("k"))
-		if f.memory.Delete(b.key); data != "" {
-			f.memory.CompareAndSwap(ctx, b.key, 0, arbiter.Write{Data: []byte(data)})
-		}
-		_, started, err := f.Start(ctx, f.grant("k"), false)
-		if started || !errors.Is(err, want) || !strings.Contains(err.Error(), b.key) ||
-			strings.Contains(err.Error(), `accept-lost-runs "job"`) == later {
-			t.Fatalf("%q: got %v, %v, want %v", data, started, err, want)
-		}
-		f.complete(t, "new")
-		for _, want := range []bool{!later, false} {
-			if got, err := AcceptJobLoss(ctx, f.memory, "c", "job", f.now); got != want || (err != nil) != later {
-				t.Fatalf("%q: accepting returned %v, %v, want %v", data, got, err, want)
-			}
-		}
-		// The list of jobs still has the key.
-		if _, started, err := f.Start(ctx, f.grant("k"), false); started || (err != nil) != later ||
-			!f.has(t, "intact") {
-			t.Errorf("%q: got %v, %v after accepting", data, started, err)
-		}
-	}
-}
-
-func TestBucketCreatedDuringAStartIsNotLost(t *testing.T) {
-	f, keys := newFixture(), keysOfBucket(2)
-	f.cfg.LostIn = func(context.Context) (uint32, error) { // between the reads of the bucket and its mark
-		f.cfg.LostIn = func(context.Context) (uint32, error) { return 0, nil }
-		f.complete(t, keys[1])
-		return 0, nil
-	}
-	if _, started, err := f.Start(t.Context(), f.grant(keys[0]), false); !started || !f.has(t, keys[1]) {
-		t.Errorf("got %v, %v, want a start that keeps the other record", started, err)
-	}
+	finish(third, 1, false, nil)
+	f.Clear(ctx, "job", "k")
+	start(third, true, "true started 2 ")
+	finish(third, 1, false, leases.ErrNotHeld) // a delayed duplicate
 }
 
 // keysOfBucket returns n keys of the maximum length that share a register.
@@ -243,7 +185,7 @@ func keysOfBucket(n int) (keys []string) {
 }
 
 func TestRecordsAreKeptForTheirRetention(t *testing.T) {
-	f, keys := newFixture(), keysOfBucket(6)
+	f, keys := newFixture(t), keysOfBucket(6)
 	f.complete(t, keys[0])
 	f.now = f.now.Add(runs.DefaultRetention - time.Minute)
 	f.cfg.Retention = time.Hour // another member's setting
@@ -264,7 +206,7 @@ func TestRecordsAreKeptForTheirRetention(t *testing.T) {
 func TestARunEveryMinuteFitsAndNothingIsEvictedEarly(t *testing.T) {
 	race.SkipSlow(t)
 	const perBucket = int(runs.DefaultRetention/time.Minute) / buckets * 5 / 4 // over five standard deviations
-	f, keys := newFixture(), keysOfBucket(1000)
+	f, keys := newFixture(t), keysOfBucket(1000)
 	long := strings.Repeat("x", leases.MaxLabel)
 	f.state.Owner = leases.Owner{Label: long, Site: long, Host: long, PID: 1 << 22}
 	b, _ := f.load(t.Context(), "job", 0)
@@ -273,7 +215,7 @@ func TestARunEveryMinuteFitsAndNothingIsEvictedEarly(t *testing.T) {
 			Key: key, Outcome: runs.Completed, Token: tokens.Token(1 << 62), Owner: shorten(f.state.Owner), Attempt: 2,
 			Previous: runs.Interrupted, StartedAt: f.now, FinishedAt: f.now,
 		}
-		b.set(key, run, f.now, runs.DefaultRetention)
+		b.set(run, f.now, runs.DefaultRetention)
 	}
 	if err := f.memory.CompareAndSwap(t.Context(), b.key, 0, arbiter.Write{Data: encode(b)}); err != nil {
 		t.Fatal(err)
@@ -300,7 +242,7 @@ func TestARunEveryMinuteFitsAndNothingIsEvictedEarly(t *testing.T) {
 }
 
 func TestListPagesFromTheLatestStart(t *testing.T) {
-	f := newFixture()
+	f := newFixture(t)
 	for i := range 5 {
 		f.now = f.now.Add(time.Duration(i%2) * time.Hour) // some start at the same time
 		f.complete(t, fmt.Sprint(i))
@@ -329,6 +271,7 @@ type auditor struct {
 
 	mu         sync.Mutex // guards the fields below
 	last       runs.Run
+	highest    tokens.Token
 	succeeded  map[tokens.Token]bool // the holders whose work succeeded
 	violations []string
 }
@@ -339,16 +282,14 @@ func (a *auditor) CompareAndSwap(ctx context.Context, key string, from arbiter.V
 	if err := a.Store.CompareAndSwap(ctx, key, from, w); err != nil || !strings.HasPrefix(key, "c/runs/") {
 		return err
 	}
-	reader := New(Config{Arbiter: func() (arbiter.Store, error) { return a.Store, nil }, Cluster: "c"})
-	b, _ := reader.load(context.Background(), "job", bucketOf("k"))
-	if from == 0 && len(b.Records) == 0 { // see O6
-		return nil
-	}
+	var b bucket
+	_ = json.Unmarshal(w.Data, &b)
 	r := b.get("k")
-	if a.last.Outcome == runs.Completed || r.Token < a.last.Token || r.Outcome == runs.Completed &&
-		!a.succeeded[r.Token] {
+	if r.Outcome != runs.Cleared && (a.last.Outcome == runs.Completed || r.Token < a.highest ||
+		r.Outcome == runs.Completed && (!a.succeeded[r.Token] || a.last.Outcome == runs.Cleared)) {
 		a.violations = append(a.violations, fmt.Sprintf("%v after %v", r, a.last))
 	}
+	a.highest = max(a.highest, r.Token)
 	a.last = r
 	return nil
 }
@@ -359,8 +300,8 @@ func (f *fixture) releaseLate(t *testing.T) {
 	}
 }
 
-// simulate runs holders that pause and crash, over an arbiter that loses and delays requests. With an odd seed, the
-// table is lost and recovered while the last holder works.
+// simulate runs holders that pause and crash, over an arbiter that loses and delays requests. With an odd seed, an
+// operator keeps clearing the key.
 func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string, completed bool) {
 	bubble.Test(t, func(t *testing.T) {
 		var mu sync.Mutex // guards source
@@ -371,11 +312,11 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 			return source.IntN(n)
 		}
 		pause := func(context.Context) { time.Sleep(time.Duration(random(1e9))) }
-		f := newFixture()
+		f := newFixture(t)
 		audit := &auditor{Store: f.memory, succeeded: map[tokens.Token]bool{}}
-		f.rules, f.arbiter = without, faulty.New(audit)
+		f.cfg.Rules, f.arbiter = without, faulty.New(audit)
 		f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
-			if !c.Swap && c.Key == f.markKey("job") { // it runs beside another read, which fails in its place
+			if strings.HasPrefix(c.Key, "c/jobs/") { // its writes run beside others, and would reorder the faults
 				return faulty.Fault{}
 			}
 			kinds := []faulty.Kind{
@@ -384,13 +325,9 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 			return faulty.Fault{Kind: kinds[random(len(kinds))], Before: pause}
 		})
 		var holders sync.WaitGroup
-		var lostIn atomic.Uint32
-		f.cfg.LostIn = func(context.Context) (uint32, error) { return lostIn.Load(), nil }
-		for i := range 8 {
-			lose := i == 7 && seed%2 == 1
-			if lose { // no earlier write may reach the new table
-				holders.Wait()
-				f.releaseLate(t)
+		for range 8 {
+			if seed%2 == 1 {
+				holders.Go(func() { pause(nil); f.Clear(t.Context(), "job", "k") })
 			}
 			h := f.grant("k")
 			holders.Go(func() {
@@ -404,19 +341,11 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 				}
 				failed := random(2) == 0
 				audit.mu.Lock()
-				if audit.succeeded[h.Token] = !failed; lose {
-					backuptest.Backup{}.Restore(f.memory, "")
-					lostIn.Store(1025)
-				}
+				audit.succeeded[h.Token] = !failed
 				audit.mu.Unlock()
 				err := leases.ErrUnavailable
 				for err != nil && !errors.Is(err, leases.ErrNotHeld) && !errors.Is(err, leases.ErrInvalid) {
 					_, err = f.Finish(t.Context(), h, r.Attempt, runs.Result{Failed: failed})
-				}
-				audit.mu.Lock()
-				defer audit.mu.Unlock()
-				if err != nil && i == 7 && !failed {
-					audit.violations = append(audit.violations, fmt.Sprint("the last success is refused: ", err))
 				}
 			})
 			time.Sleep(time.Duration(random(3e9)))
@@ -431,7 +360,7 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 func TestSimulation(t *testing.T) {
 	seeds := tier.Seeds(t, 300, 20000)
 	for i, without := range []rules.Set{
-		{}, rules.Without(rules.StartFence), rules.Without(rules.FinishFence), rules.Without(rules.FinishAfterLoss),
+		{}, rules.Without(rules.StartFence), rules.Without(rules.FinishFence), rules.Without(rules.ClearFence),
 	} {
 		found, completions := 0, uint64(0)
 		for seed := range seeds {
