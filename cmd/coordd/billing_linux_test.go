@@ -329,7 +329,8 @@ func testPythonWorkerBillsEachDateOnce(t *testing.T) {
 		t.Errorf("got a balance of %d, want %d: the date was charged again", got, before)
 	}
 
-	t.Log("the unchanged worker follows its schedule")
+	t.Log("a new job runs the latest time of its schedule")
+	j.source = mutate(t, mutate(t, source, `run("billing"`, `run("new"`), "fence:billing", "fence:new")
 	j.startNormal(east, "").succeeds("T02:00:00Z, attempt 1")
 	q.checkAlive()
 }

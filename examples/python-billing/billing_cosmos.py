@@ -56,4 +56,5 @@ def bill(run):
 if len(sys.argv) < 2:
     sys.exit(__doc__)
 run = coordd.Client().run("billing", bill, schedule="0 2 * * *", wait=600)
-print(f"{run.key} was already billed by {run.owner}" if run.skipped else f"billed {run.key}")
+if run.outcome == "completed":  # otherwise a new schedule has not reached its first time
+    print(f"{run.key} was already billed by {run.owner}" if run.skipped else f"billed {run.key}")

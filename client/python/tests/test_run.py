@@ -46,12 +46,13 @@ def test_run_outlasts_a_denial(proxy: Proxy, cluster: Cluster, name: str) -> Non
         assert coordd.Client([proxy.url, cluster.url]).run(name, print, key=code).outcome == "completed"
 
 
-def test_runs_reads_every_page(client: coordd.Client, name: str) -> None:
-    keys = [f"day {i}" for i in range(101)]
+def test_runs_reads_every_page(client: coordd.Client, proxy: Proxy, name: str) -> None:
+    keys = [f"day {i}" for i in range(30)]
     with client.lease(name) as lease:
         for key in keys:
             lease.run_once(key, lambda _: None)
-    assert sorted(r.key for r in client.runs(name)) == sorted(keys)
+    assert sorted(r.key for r in coordd.Client(proxy.url).runs(name)) == sorted(keys)
+    assert sum(path.startswith("runs") for path, _ in proxy.requests) == 2
 
 
 @pytest.mark.parametrize(
@@ -77,9 +78,9 @@ def test_retry(client: coordd.Client, name: str, exception: BaseException, previ
     assert [(r.attempt, r.previous) for r in calls] == [(2, previous)]
 
 
-def test_lost_records_are_reported(proxy: Proxy, name: str) -> None:
-    proxy.once("run/start", lambda *_: error(409, "RECORDS_LOST"))
-    with coordd.Client(proxy.url).lease(name) as lease, pytest.raises(coordd.StateLost):
+def test_pause_is_reported(proxy: Proxy, name: str) -> None:
+    proxy.once("run/start", lambda *_: error(409, "PAUSED"))
+    with coordd.Client(proxy.url).lease(name) as lease, pytest.raises(coordd.Paused):
         lease.run_once("day", never)
 
 
@@ -187,9 +188,13 @@ def test_wait_covers_an_outage(proxy: Proxy, name: str, advance: Callable[[float
     run = coordd.Client(proxy.url).run(name, lambda r: r.lease.check(), schedule="@daily", wait=math.inf)
     assert run.outcome == "completed"
     assert len({r["at_unix_ms"] for r in proxy.sent("job/schedule")}) == 1
+    assert (proxy.sent("job/schedule")[-1]["waited_ms"] >= 60_000) == (path == "job/schedule")
 
 
-def test_schedule_with_a_wrong_clock(proxy: Proxy, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_schedule_with_a_wrong_clock(
+    proxy: Proxy, cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request(cluster.port, "/v1/job/schedule", {"lease": name, "schedule": "@daily", "waited_ms": 3 * 86400_000})
     client, real = coordd.Client(proxy.url, timeout=1), time.time
     monkeypatch.setattr(time, "time", lambda: real() - 2 * 86400)
     pytest.raises(coordd.Error, client.run, name, never, schedule="@daily").match("correct the clock")
@@ -198,15 +203,23 @@ def test_schedule_with_a_wrong_clock(proxy: Proxy, name: str, monkeypatch: pytes
     assert not proxy.sent("acquire")
 
 
+def test_first_call_skips_an_old_time(proxy: Proxy, name: str, caplog: pytest.LogCaptureFixture) -> None:
+    month = time.gmtime(time.time() - 40 * 86400).tm_mon
+    run = coordd.Client(proxy.url).run(name, never, schedule=f"0 0 1 {month} *")
+    assert (run.skipped, run.outcome) == (True, "missed")
+    assert f"--once {run.key}" in caplog.text
+    assert not proxy.sent("acquire")
+
+
 def test_schedule(
     cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("COORDD_SITE", "aws")
     client = coordd.Client(cluster.addr, label="bill")
-    run = client.run(name, print, schedule="CRON_TZ=Asia/Tokyo 0 2 29 2 *")
-    assert run.key.endswith("-02-28T17:00:00Z")
+    run = client.run(name, print, schedule="CRON_TZ=Asia/Tokyo 0 2 * * *")
+    assert run.key.endswith("T17:00:00Z")
     assert (run.site, run.owner.split()[0]) == ("aws", "bill")
-    assert client.run(name, never, schedule="CRON_TZ=Asia/Tokyo 0 2 29 2 *").skipped
+    assert client.run(name, never, schedule="CRON_TZ=Asia/Tokyo 0 2 * * *").skipped
     assert "Asia/Tokyo" not in caplog.text
     client.run(name, print, schedule="@daily")
     assert [m.count(name) for m in caplog.messages if "Asia/Tokyo" in m] == [1]

@@ -7,7 +7,7 @@ Durations are in seconds. Warnings go to the logger "coordd".
 
 from ._checkpoint import Checkpoint
 from ._client import Client
-from ._errors import AccessDenied, Error, Held, Interrupted, LeaseLost, RetryRefused, StateLost, Unavailable
+from ._errors import AccessDenied, Error, Held, Interrupted, LeaseLost, Paused, RetryRefused, StateLost, Unavailable
 from ._lease import Lease
 from ._run import ActiveRun, Run
 
@@ -21,6 +21,7 @@ __all__ = [
     "Interrupted",
     "Lease",
     "LeaseLost",
+    "Paused",
     "RetryRefused",
     "Run",
     "StateLost",

@@ -110,6 +110,9 @@ class Client:
         at this call becomes the key, as with coordd run --schedule. ttl and wait are as for lease.
         wait covers every transient failure before the work starts.
 
+        Until a new schedule reaches its first time, this takes no lease and returns a skipped run
+        with the outcome "missed". See docs/reference/schedules.md.
+
         The key is completed if work returns while the lease is valid, even after a signal. Work that
         stops early must raise an exception, such as Interrupted. sys.exit(0) is not a return, and
         its code becomes 74.
@@ -118,7 +121,7 @@ class Client:
         again if the process dies before the outcome is recorded, so work must be idempotent. With
         retry=False, such a key raises RetryRefused instead.
 
-        It also raises Held, Unavailable, AccessDenied, and StateLost if records may have been lost.
+        It also raises Held, Unavailable, AccessDenied and Paused.
         """
         return self.lease(name, ttl=ttl, wait=wait)._run(work, key, schedule, retry)
 
@@ -137,7 +140,7 @@ class Client:
         return await self.lease(name, ttl=ttl, wait=wait)._run_async(work, key, schedule, retry)
 
     def runs(self, name: str) -> Iterator[Run]:
-        """Yield the recorded runs of a lease, with the latest start first."""
+        """Yield the recorded runs of a lease, with the latest start first. Those after the 14th can take seconds."""
         query = {"lease": name}
         while True:
             path = "/v1/runs?" + urllib.parse.urlencode(query)
@@ -145,7 +148,7 @@ class Client:
             yield from map(decode_run, page["runs"])
             if not page["next"]:
                 return
-            query["after"] = page["next"]
+            query |= {"after": page["next"], "limit": "5000"}  # each further page reads all of the job's records
 
 
 def program() -> str:

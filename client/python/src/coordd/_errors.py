@@ -37,9 +37,13 @@ class Interrupted(Error):
     """Raise it from work that stops early, so that the attempt counts as interrupted instead of failed."""
 
 
+class Paused(Error):
+    """The job, or every job, needs an operator. No key starts until coordd runs resume."""
+
+
 class RetryRefused(Error):
     """An earlier run of the key did not complete, and retries are disabled."""
 
 
 class StateLost(Error):
-    """The cluster may have lost a checkpoint or a run record that was saved earlier."""
+    """The cluster may have lost a checkpoint that was saved earlier."""

@@ -15,7 +15,7 @@ from typing import NoReturn, TypeVar
 from ._errors import Error, LeaseLost, Unavailable
 from ._lease import Lease, run_blocking
 from ._request import Json
-from ._run import ActiveRun, Run, check_asynchronous, check_finished, check_key
+from ._run import ActiveRun, Run, check_asynchronous, check_finished, check_key, decode_run
 from ._threads import TICK, now, uses_gevent
 from ._transport import Transport, log
 from ._zone import zone_warning
@@ -126,7 +126,11 @@ class Holder:
         """Acquire the lease and start the key. Until the wait ends, a lost lease is acquired again."""
         if (key is None) == (schedule is None):
             raise TypeError("pass either key or schedule")
-        key = check_key(key if schedule is None else self._due(schedule))
+        if schedule is not None:
+            due = self._due(schedule)
+            if not (key := due["key"]):
+                return decode_run(due["skipped"], skipped=True)
+        key = check_key(key)
         while True:
             lease = self._acquire()
             try:
@@ -137,11 +141,12 @@ class Holder:
             lease.release()
             time.sleep(TICK)
 
-    def _due(self, schedule: str) -> str:
+    def _due(self, schedule: str) -> Json:
         def ask(at: float) -> Json:
+            body = {"lease": self._name, "schedule": schedule, "at_unix_ms": int(at * 1000)}
             return self._transport.call(
                 "/v1/job/schedule",
-                {"lease": self._name, "schedule": schedule, "at_unix_ms": int(at * 1000)},
+                lambda: body | {"waited_ms": int((now() - began) * 1000)},
                 purpose=f"record the schedule of {self._name!r}",
                 timeout=self._wait + self._transport.timeout,
                 check=self._check_canceled,
@@ -158,9 +163,9 @@ class Holder:
                 f"the scheduler's clock is {behind:.0f} s behind the cluster's, "
                 f"so it would run the old key {found['key']!r}: correct the clock"
             )
-        if warning := found["job"]["warning"]:
+        for warning in found["job"]["warnings"]:
             log.warning("%s", warning)
-        return str(found["key"])
+        return found
 
     def _release(self) -> None:
         if self._lease:

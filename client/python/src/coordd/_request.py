@@ -11,7 +11,7 @@ import ssl
 import urllib.parse
 from typing import Any
 
-from ._errors import AccessDenied, Error, Held, LeaseLost, StateLost, Unavailable
+from ._errors import AccessDenied, Error, Held, LeaseLost, Paused, Unavailable
 from ._threads import now
 from ._tls import Credentials, handshake
 
@@ -26,7 +26,7 @@ ERRORS: dict[str, type[Error]] = {
     "HELD": Held,
     "NOT_HELD": LeaseLost,
     "STALE": LeaseLost,
-    "RECORDS_LOST": StateLost,
+    "PAUSED": Paused,
     "UNAUTHENTICATED": AccessDenied,
     "PERMISSION_DENIED": AccessDenied,
     "WRONG_CLUSTER": Unavailable,

@@ -19,7 +19,7 @@ class Run:
     """The cluster's record of the latest attempt to run a key. Times are only informational."""
 
     key: str
-    outcome: str  # "started", "completed", "failed", "interrupted" or "missed"
+    outcome: str  # "started", "completed", "failed", "interrupted", "cleared" or "missed"
     attempt: int  # 1 for the first; a higher number is a retry
     previous: str | None  # the outcome of the attempt before this one
     token: int
@@ -27,8 +27,9 @@ class Run:
     started_at: datetime | None
     finished_at: datetime | None
     site: str
-    exit_code: int  # of a failed command or sys.exit, or 74 if a completed command did not save its final state
-    skipped: bool  # the key was found completed, so the work was not called
+    exit_code: int  # of a failed command or sys.exit
+    skipped: bool  # the work was not called: the key was already "completed", or is "missed" (see Client.run)
+    dropped: bool  # in Client.runs, a missed time that a recent change of the schedule left out
 
 
 @dataclass(frozen=True)
@@ -84,4 +85,5 @@ def decode_run(run: Json, skipped: bool = False) -> Run:
         site=owner.get("site", ""),
         exit_code=int(run.get("exit_code", 0)),
         skipped=skipped,
+        dropped=run["dropped"],
     )
