@@ -88,7 +88,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: After a recovery, run --once and --checkpoint-dir start no job.
+          summary: A recovery of the arbiter has paused all runs and restores.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddrunspaused
 
       # The job alerts ignore a member with an old list of jobs while another has a current one.
@@ -106,6 +106,18 @@ groups:
           summary: Job {{ $labels.lease }} has not completed its scheduled run.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddjoboverdue
 
+      - alert: CoorddJobPaused
+        expr: |
+          max by (coordd_cluster, lease) (
+            coordd_job_paused
+            unless ignoring (lease) (coordd_jobs_current == 0 and on (coordd_cluster) coordd_jobs_current == 1)
+          ) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Job {{ $labels.lease }} is paused until an operator resumes it.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddjobpaused
+
       - alert: CoorddJobFailing
         expr: |
           max by (coordd_cluster, lease) (
@@ -115,7 +127,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The last attempt of job {{ $labels.lease }} failed, was interrupted or did not save its state.
+          summary: The last attempt of job {{ $labels.lease }} failed or was interrupted.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddjobfailing
 
       - alert: CoorddJobRunningLong

@@ -325,7 +325,6 @@ jobDefaults:
   envFrom: [{configMapRef: {name: work}}]
   volumes: [{name: work, configMap: {name: work}}]
   volumeMounts: [{name: work, mountPath: /work}]
-  schedule: "0 2 1 1 *"
   suspend: true
 jobs:
   tick: {schedule: "* * * * *", suspend: false}
@@ -340,10 +339,12 @@ type twoClouds struct {
 	ca         string // the directory of coordd cert
 	work       *workLog
 	firstTick  time.Time
+	due        time.Time // the latest time of the daily jobs in UTC; the next one is after the test
 }
 
 func testTwoClouds(t *testing.T) {
 	c := &twoClouds{ca: t.TempDir(), work: &workLog{t: t, holds: map[string]chan *attempt{}}}
+	c.due = time.Now().UTC().Truncate(time.Hour)
 	serveAt(t, tableAddress, newTable(t))
 	serveAt(t, stsAddress, fakeSTS(t))
 	serveAt(t, workAddress, c.work)
@@ -371,6 +372,7 @@ func testTwoClouds(t *testing.T) {
 func (c *twoClouds) newSite(t *testing.T, name, context string) site {
 	s := site{name, context, "coordd", []string{
 		"-f", "deploy/helm/coordd/values-" + context + ".yaml", "-f", writeTemp(t, "values.yaml", twoCloudsValues),
+		"--set", fmt.Sprintf("jobDefaults.schedule=0 %d * * *", c.due.Hour()),
 		"--set", "domain=" + name + ".test", "--set-file", "tls.ca=" + c.ca + "/ca.pem",
 		"--set-file", "policy.clusters.aws.ca=" + kubeState + "/eks/api.crt,policy.clusters.azure.ca=" + kubeState +
 			"/aks/api.crt",
@@ -431,8 +433,8 @@ func (c *twoClouds) install(t *testing.T) {
 
 func (c *twoClouds) evictedAndManualJobs(t *testing.T) {
 	first := c.work.hold(t, "evicted", func() { c.aws.startJob(t, "evicted") })
-	if !strings.HasSuffix(first.key, "-12-31T17:00:00Z") {
-		t.Errorf("the scheduled time is %s, want 02:00 on January 1 in Tokyo", first.key)
+	if want := runs.ScheduledKey(c.due.Add(-9 * time.Hour)); first.key != want {
+		t.Errorf("the scheduled time is %s, want %s for a job in Tokyo", first.key, want)
 	}
 	must(t, c.aws.evict(t, first.pod))
 	c.aws.waitJob(t, "evicted", "Complete")

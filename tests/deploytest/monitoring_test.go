@@ -76,6 +76,7 @@ var healthyMember = series{
 	jobsCurrent:                         "1x200",
 	jobOverdue:                          "0x200",
 	jobFailing:                          "0x200",
+	jobPaused:                           "0x200",
 	jobRunning:                          "0x200",
 	jobSuccess:                          "0x200",
 	`coordd_job_overdue{lease="other"}`: "0x200",
@@ -86,6 +87,7 @@ const (
 	jobsCurrent = `coordd_jobs_current{}`
 	jobOverdue  = `coordd_job_overdue{lease="billing"}`
 	jobFailing  = `coordd_job_failing{lease="billing"}`
+	jobPaused   = `coordd_job_paused{lease="billing"}`
 	jobRunning  = `coordd_job_running_seconds{lease="billing"}`
 	jobSuccess  = `coordd_job_last_success_timestamp_seconds{lease="billing"}`
 )
@@ -163,6 +165,7 @@ func TestAlerts(t *testing.T) {
 			name: "frequent job never completes", fire: "JobOverdue JobFailing",
 			both: series{jobOverdue: strings.Repeat("1 0 0 ", 9), jobFailing: "1x200"},
 		},
+		{fire: "JobPaused", both: series{jobPaused: "0x17 1x200"}},
 		{fire: "JobFailing", both: series{jobFailing: "0x4 1x200"}},
 		{name: "retry is pending", both: series{jobFailing: "0x14 1x200"}},
 		{fire: "JobRunningLong", at: "63m", both: series{jobRunning: "0+60x200"}},
@@ -170,6 +173,7 @@ func TestAlerts(t *testing.T) {
 		{
 			name: "old list of jobs", one: series{
 				jobsCurrent: "0x200", jobOverdue: "1x200", jobFailing: "1x200", jobRunning: "9000x200",
+				jobPaused: "1x200",
 			},
 		},
 		{name: "list of jobs was old", one: series{jobsCurrent: "0x16 1x200", jobOverdue: "1x16 0x200"}},

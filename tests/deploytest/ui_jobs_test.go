@@ -44,10 +44,10 @@ func (p *pageTest) history(endpoint string) *jobHistory {
 		dynamodb.Config{Table: "coordd", Endpoint: endpoint, Region: "local", Timeout: browserTimeout})
 	must(p.t, err)
 	h := &jobHistory{pageTest: p, now: time.Now()}
-	h.store = runstore.New(runstore.Config{
+	h.store = runstore.New(p.t.Context(), runstore.Config{
 		Arbiter: func() (arbiter.Store, error) { return table, nil }, Cluster: "coordd", Leases: h,
-		Retention: runs.DefaultRetention,
-		LostIn:    func(context.Context) (uint32, error) { return 0, nil }, Now: func() time.Time { return h.now },
+		Retention: runs.DefaultRetention, Now: func() time.Time { return h.now },
+		Recovery: func(context.Context) (runstore.Recovery, error) { return runstore.Recovery{}, nil },
 	})
 	return h
 }
@@ -60,13 +60,17 @@ func (h *jobHistory) daily(hours time.Duration) *runs.Schedule {
 	return s
 }
 
+func (h *jobHistory) schedule(name string, s *runs.Schedule) error {
+	_, err := h.store.SetSchedule(h.t.Context(), runs.ScheduleRequest{Lease: name, Schedule: s, Continuous: true})
+	return err
+}
+
 // add records a daily job with one outcome per day, up to its latest time: completed, failed,
-// interrupted or missed, each by its first letter.
+// interrupted, missed or pausing, each by its first letter.
 func (h *jobHistory) add(name string, s *runs.Schedule, outcomes string) {
 	first := s.Latest(time.Now()).UTC().AddDate(0, 0, 1-len(outcomes))
 	h.now = first.Add(-time.Minute)
-	_, err := h.store.SetSchedule(h.t.Context(), name, s)
-	must(h.t, err)
+	must(h.t, h.schedule(name, s))
 	for day, outcome := range outcomes {
 		if h.now = first.AddDate(0, 0, day); outcome != 'm' {
 			h.run(name, runs.ScheduledKey(h.now), []string{"aws", "azure"}[day%2], outcome)
@@ -82,7 +86,8 @@ func (h *jobHistory) run(name, key, site string, outcome rune) {
 	r, _, err := h.store.Start(h.t.Context(), holder, false)
 	must(h.t, err)
 	h.now = h.now.Add(4 * time.Minute)
-	if result, ends := map[rune]runs.Result{'c': {}, 'f': {Failed: true, ExitCode: 3}}[outcome]; ends {
+	results := map[rune]runs.Result{'c': {}, 'f': {Failed: true, ExitCode: 3}, 'p': {Pause: "<i>disk full</i>"}}
+	if result, ends := results[outcome]; ends {
 		_, err = h.store.Finish(h.t.Context(), holder, r.Attempt, result)
 		must(h.t, err)
 	}
@@ -140,13 +145,13 @@ func (p *pageTest) jobDetails() {
 	h.add("hung", schedule, "cmm")
 	p.startRun("hung", schedule.Latest(time.Now()).Add(-24*time.Hour))
 	h.run(markup, "<i>key</i>", "<i>site</i>", 'f')
-	for _, hours := range []time.Duration{4, 6} {
-		_, err := h.store.SetSchedule(p.t.Context(), "cleanup", h.daily(hours))
-		must(p.t, err)
-	}
+	h.add("cleanup", h.daily(20), "c")
+	h.now = time.Now()
+	must(p.t, h.schedule("cleanup", h.daily(4)))
 	p.waitJobs("billing/nightly Overdue, hung Overdue, reports/revenue Overdue, " + markup +
-		" Failing, cleanup Conflict, export/crm Running, backup/postgres OK, search/sitemap OK")
+		" Failing, cleanup Warning, export/crm Running, backup/postgres OK, search/sitemap OK")
 	p.waitText("#job-rows .warning", "give all of its schedulers the same one")
+	p.waitText("#job-rows", "Dropped, schedule changed")
 	p.waitText("#attention", "1 failing: "+markup)
 
 	p.eval(`$("#job-refresh").focus()`)
@@ -161,6 +166,25 @@ func (p *pageTest) jobDetails() {
 	p.call("Input.dispatchMouseEvent",
 		params{"type": "mouseMoved", "x": at["x"].(float64) + 5, "y": at["y"].(float64) + 5}, nil)
 	p.wait(`/^Completed\nKey 20/.test(text(".details"))`)
+
+	h.add("ledger", schedule, "cp")
+	_, err := h.store.Clear(p.t.Context(), "ledger", runs.ScheduledKey(schedule.Latest(time.Now()).Add(-24*time.Hour)))
+	must(p.t, err)
+	p.eval(`$("#job-refresh").click()`)
+	p.waitText("#attention", "1 paused: ledger")
+	p.waitText("#job-rows .warning", "<i>disk full</i>")
+	p.wait(`/^Cleared(?!.*took)/.test($("#job-rows .run").ariaLabel)`)
+
+	// A real recovery would disturb the later steps.
+	p.eval(`window.realFetch = fetch, window.fetch = async (url, options) => {
+		const response = await realFetch(url, options), pause = {reason: "a recovery", since_unix_ms: Date.now()};
+		return url.includes("/jobs") ? Response.json({...await response.json(), pause}) : response;
+	}, $("#job-refresh").click()`)
+	p.wait(`/^All jobs are paused.*a recovery/.test(text("#job-pause")) && text("#attention").includes("9 paused")`)
+	p.screenshot("jobs-paused")
+	p.eval(`window.fetch = realFetch, $("#job-refresh").click()`)
+	p.wait(`$("#job-pause").hidden`)
+
 	for _, width := range []int{400, 700, 1000, 1280} {
 		for _, scheme := range []string{"dark", "light"} {
 			p.display(width, 1700, scheme)
@@ -219,10 +243,7 @@ rules:
 	g.SetLimit(100)
 	schedule := h.daily(2)
 	for i := range 998 {
-		g.Go(func() error {
-			_, err := h.store.SetSchedule(p.t.Context(), fmt.Sprintf("tenant/%03d", i), schedule)
-			return err
-		})
+		g.Go(func() error { return h.schedule(fmt.Sprintf("tenant/%03d", i), schedule) })
 	}
 	must(p.t, g.Wait())
 	h.add("billing/nightly", schedule, "cc")

@@ -183,10 +183,12 @@ const index = new Poller(async signal => {
 
 const queue = new Poller(async signal => [await get("queue", { name: queue.name }, signal), 2 * POLL_MS]);
 
-// jobs holds all jobs, with those that need attention first.
+// jobs holds all jobs, with those that need attention first, and any pause of them all.
 const jobs = new Poller(async signal => {
-  const all = (await get("jobs", {}, signal, JOBS_TIMEOUT_MS)).jobs.map(j => ({ ...j, state: JOB_STATES.find(s => s.test(j)) }));
-  return [all.sort((x, y) => JOB_STATES.indexOf(x.state) - JOB_STATES.indexOf(y.state)), JOBS_POLL_MS];
+  const { jobs: listed, pause } = await get("jobs", {}, signal, JOBS_TIMEOUT_MS);
+  const all = listed.map(j => ({ ...j, state: JOB_STATES.find(s => s.test(j, pause)) }));
+  all.sort((x, y) => JOB_STATES.indexOf(x.state) - JOB_STATES.indexOf(y.state));
+  return [{ all, pause }, JOBS_POLL_MS];
 }, () => JOBS_POLL_MS / 2);
 
 // schedule runs the pollers that the page needs now.
@@ -336,17 +338,20 @@ function renderQueue() {
 const OUTCOMES = Object.fromEntries([
   ["COMPLETED", "completed", "✓", "good"], ["FAILED", "failed", "✕", "bad"], ["INTERRUPTED", "interrupted", "!", "warn"],
   ["STARTED", "running", "▸", "accent"], ["MISSED", "missed", "–", "bad"],
+  ["DROPPED", "dropped", "/", "muted"], ["CLEARED", "cleared", "○", "muted"],
 ].map(([id, name, symbol, tone]) => [`RUN_OUTCOME_${id}`, { name, symbol, tone }]));
-const outcome = r => OUTCOMES[r?.outcome] ?? { name: "unknown", symbol: "?", tone: "muted" };
+const outcome = r => OUTCOMES[r?.dropped ? "RUN_OUTCOME_DROPPED" : r?.outcome]
+  ?? { name: "unknown", symbol: "?", tone: "muted" };
 const is = (r, name) => outcome(r).name === name;
 
 // A job has the first state that matches. A state with a problem needs attention.
 const JOB_STATES = [
+  { name: "Paused", tone: "bad", problem: "paused", test: (j, allPaused) => j.pause || allPaused },
   { name: "Overdue", tone: "bad", problem: "overdue", test: j => j.overdue },
   { name: "Failing", tone: "bad", problem: "failing", test: j => j.failing },
-  { name: "Conflict", tone: "warn", problem: "with conflicting schedules", test: j => j.warning },
+  { name: "Warning", tone: "warn", problem: "with schedule warnings", test: j => j.warnings.length > 0 },
   { name: "Running", tone: "accent", test: j => j.recent.some(r => is(r, "running")) },
-  { name: "OK", tone: "good", test: j => j.recent.length > 0 },
+  { name: "OK", tone: "good", test: j => j.recent.some(r => !r.dropped) },
   { name: "Not run yet", tone: "muted", test: () => true },
 ];
 
@@ -354,16 +359,18 @@ const ago = ms => `${duration(Date.now() - ms)} ago`;
 const dateTime = ms => new Date(Number(ms)).toLocaleString(undefined,
   { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
 const runResult = r => capitalize(outcome(r).name) +
-  (!r.exit_code ? "" : is(r, "completed") ? ", state not saved" : `, exit ${r.exit_code}`);
+  (r.dropped ? ", schedule changed" : r.exit_code ? `, exit ${r.exit_code}` : "");
+const paused = p => `paused since ${dateTime(p.since_unix_ms)}: ${p.reason}; see coordd runs resume --help`;
 const runMark = o => el(`span.run.${o.name}.${o.tone}`, o.symbol);
 
 // Only a strip's latest run is a tab stop. The arrow keys reach the others.
 function runCell(r, latest) {
-  const took = r.finished_at_unix_ms > 0 && `took ${duration(r.finished_at_unix_ms - r.started_at_unix_ms)}`;
+  const took = r.finished_at_unix_ms > 0 && !is(r, "cleared") &&
+    `took ${duration(r.finished_at_unix_ms - r.started_at_unix_ms)}`;
   const isRetry = r.previous !== "RUN_OUTCOME_UNSPECIFIED";
   const lines = [
     `Key ${r.key}`,
-    join(`${is(r, "missed") ? "Due" : "Started"} ${dateTime(r.started_at_unix_ms)}`, took),
+    join(`${r.attempt > 0 ? "Started" : "Due"} ${dateTime(r.started_at_unix_ms)}`, took),
     r.attempt > 0 && join(`Attempt ${r.attempt}`, isRetry && `previous: ${outcome({ outcome: r.previous }).name}`),
     join(r.owner?.label, r.owner?.host, r.owner?.site),
   ].filter(Boolean);
@@ -387,7 +394,8 @@ function jobRow(j) {
       success ? time(ago(success), success) : none("Never"),
       next ? time(next > Date.now() ? `in ${duration(next - Date.now())}` : "now", next) : none("–"),
       el("td", el("div.runs", ...j.recent.map((r, i) => runCell(r, i === 0)).reverse())))),
-    j.warning && keyed(`${j.lease}\nwarning`, el("tr.warning", Object.assign(el("td", `${capitalize(j.warning)}.`), { colSpan: 6 }))),
+    ...[j.pause && paused(j.pause), ...j.warnings].map((text, i) => text &&
+      keyed(`${j.lease}\n${i}`, el("tr.warning", Object.assign(el("td", `${capitalize(text)}.`), { colSpan: 6 })))),
   ];
 }
 
@@ -401,7 +409,7 @@ function renderAttention(troubled) {
 }
 
 function renderJobs() {
-  const all = jobs.data ?? [], text = $("job-search").value.trim().toLowerCase();
+  const all = jobs.data?.all ?? [], text = $("job-search").value.trim().toLowerCase();
   const found = all.filter(j => j.lease.toLowerCase().includes(text) || j.state.name.toLowerCase() === text);
   const pages = Math.max(1, Math.ceil(found.length / JOB_ROWS)), token = sessionStorage.getItem(TOKEN_KEY);
   jobPage = Math.max(0, Math.min(jobPage, pages - 1));
@@ -415,6 +423,7 @@ function renderJobs() {
   $("job-next").ariaDisabled = jobPage === pages - 1;
 
   notice("job-error", !status.stale && jobs.error && join(jobs.data && `This list is stale. It was read at ${clock(jobs.updated)}`, `Cannot list jobs: ${jobs.error.message}`));
+  notice("job-pause", jobs.data?.pause && `All jobs are ${paused(jobs.data.pause)}.`);
   notice("job-empty", !found.length && !jobs.error && (noArbiter() ? "Jobs need an arbiter to record their runs, and this cluster has none."
     : !jobs.data ? "Loading…" : all.length ? "No jobs match." : token ? "There are no jobs that you may read."
     : "No jobs yet. A job appears here when it runs with coordd run --schedule or --once."));
@@ -434,7 +443,7 @@ function render() {
   notice("stale", status.stale
     ? `This data is stale. It was read at ${clock(status.updated)}. ${status.error ? `Cannot update it: ${status.error.message}` : "Waiting for the member"}.`
     : status.error && `Cannot read the status: ${status.error.message}`);
-  document.title = join(jobs.data?.[0]?.state.problem && "Check jobs",
+  document.title = join(jobs.data?.all[0]?.state.problem && "Check jobs",
     freshness === "Live" ? capitalize(status.data.verdict.health.toLowerCase()) : freshness, "coordd");
   for (const id of ["health", "summary", "members", "history"]) $(id).hidden = !c;
   if (c) renderStatus(status.data);
