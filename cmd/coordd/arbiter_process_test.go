@@ -162,8 +162,8 @@ func TestJobSurvivesRecoveryOfDeletedTable(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i, job := range jobs {
-		if code := job.wait(20 * time.Second); code != 0 {
-			t.Errorf("the job of %s exited with code %d", names[i], code)
+		if code := job.wait(20 * time.Second); code != cli.ExitUnsaved { // it kept its lease, but its record is gone
+			t.Errorf("the job of %s exited with code %d, want %d", names[i], code, cli.ExitUnsaved)
 		}
 	}
 }
