@@ -65,7 +65,7 @@ type member struct {
 }
 
 // clusterCommand matches the commands that need a cluster's name.
-var clusterCommand = regexp.MustCompile(`coordd arbiter (accept-lost-runs|check|recover|show)`)
+var clusterCommand = regexp.MustCompile(`coordd arbiter (check|recover|show)`)
 
 // Assess returns the verdict for one member's view. That member must be the serving one if any
 // responds, because a follower's view counts as an outage. Assess is a pure function.

@@ -242,7 +242,7 @@ func (s *Store) tryFinish(ctx context.Context, h runs.Holder, attempt uint32, re
 	case err != nil:
 		return r, err
 	case r.Outcome == "" || r.Outcome == runs.Cleared:
-		return r, fmt.Errorf("%w: key %q was cleared or never started", notHeld, h.Key)
+		return r, fmt.Errorf("%w: key %q was cleared, or has no record of a start", notHeld, h.Key)
 	case (r.Token != h.Token || r.Attempt != attempt) && s.cfg.Rules.On(rules.FinishFence): // O3
 		return r, fmt.Errorf("%w: key %q is at attempt %d, with token %v", notHeld, h.Key, r.Attempt, r.Token)
 	case r.Outcome == outcome: // this request is a retry
