@@ -72,7 +72,7 @@ func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Dur
 
 	if passed := s.Latest(from); repeat.After(from) {
 		h.drop(repeat)
-	} else if old != nil && passed.After(cmp.Or(repeat, last, toTime(h.Versions[0].From))) {
+	} else if old != nil && passed.After(cmp.Or(last, toTime(h.Versions[0].From))) {
 		h.drop(passed)
 		from = passed.Add(-time.Millisecond)
 	}

@@ -120,7 +120,9 @@ func (s *scheduler) awaitDue(ctx context.Context, c *client.Client) (_, key time
 	now := time.Now()
 	due, at := s.plan.next(now)
 	key = s.listed.Due(s.plan.schedule, due)
-	if at = latest(at, key); at.After(now) {
+	// A time that completed early would be skipped when it comes. The cluster's clock may be set during the wait.
+	clusterAt := now.Add(min(latest(due, key).Sub(s.listed.Now), time.Minute))
+	if at = latest(at, key, clusterAt); at.After(now) {
 		s.announce(due, now)
 		if retryAt := now.Add(connectInterval); !s.connected && at.After(retryAt) {
 			at = retryAt
@@ -158,7 +160,8 @@ func (s *scheduler) refresh(ctx context.Context, c *client.Client) error {
 	s.plan.observe(s.listed, s.listedAt.Sub(s.started))
 	if ahead := s.listedAt.Sub(s.listed.Now); ahead.Abs() > runs.MaxSkew {
 		s.listed.Warnings = append(s.listed.Warnings, fmt.Sprintf("this host's clock is about %s the cluster's, "+
-			"and a time starts only when both reach it; check the clocks", runs.DescribeOffset(ahead.Round(time.Minute))))
+			"and a time starts only when both reach it; check the clocks",
+			runs.DescribeOffset(ahead.Round(time.Minute))))
 	}
 	return s.connectEarly(ctx, c, s.conn.Timeout) // a cluster that fills up later would refuse a new client
 }
@@ -219,7 +222,7 @@ const operatorInterval = 5 * time.Second
 // sleepUntil waits for the wall clock, which it rereads in case that is set, or for a signal.
 func (s *scheduler) sleepUntil(at time.Time) {
 	for !s.stopping && time.Until(at) > 0 {
-		s.stopOn(s.idle(clock.System().Now().Add(min(time.Until(at), time.Second)), nil))
+		s.stopOn(s.idle(s.now().Add(min(time.Until(at), time.Second)), nil))
 	}
 }
 
@@ -229,7 +232,7 @@ func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.
 	// The wait ends at the next time, so that the plan can drop this one.
 	wait := max(time.Until(s.schedule.Next(time.Now())).Round(time.Second), s.conn.Timeout)
 	s.once.key, s.attempt, s.wait = runs.ScheduledKey(key), runs.Run{}, cli.WaitFlag(wait)
-	s.staleAt = clock.System().Now().Add(wait + runs.MinRetention)
+	s.staleAt = s.now().Add(wait + runs.MinRetention)
 	t := s.term(ctx, c)
 	switch code := cli.ExitCode(t.err); {
 	case t.outcome == completed, t.outcome == skipped:
@@ -245,9 +248,8 @@ func (s *scheduler) runDue(ctx context.Context, c *client.Client, due, key time.
 		return t.err
 	case code == 128+int(unix.SIGPIPE) && isBrokenPipe(os.Stdout):
 		return t.err // every attempt would end the same way
-	case t.outcome == held:
+	case t.outcome == held: // it queues again at once, in case the holder fails
 		s.infof("cron %s: key %q is still waiting for the lease; see coordd lease get %[1]s", s.name, s.once.key)
-		s.plan.fail(due, 0, time.Now())
 	case errors.Is(t.err, runs.ErrPaused): // the loop reports it, and waits
 	case errors.Is(t.err, errKeyRefused):
 		s.warnf("cron %s: cannot start key %q: %s", s.name, s.once.key, cli.OneLine(t.err))
@@ -281,7 +283,7 @@ var errKeyRefused = errors.New("key refused")
 func (s *scheduler) startWithinLimits(
 	ctx context.Context, c *client.Client, lease *client.Lease,
 ) (runs.Run, bool, error) {
-	if s.staleAt.Before(clock.System().Now()) {
+	if s.staleAt.Before(s.now()) {
 		return runs.Run{}, false, errors.New("this process was suspended for too long")
 	}
 	later, err := s.firstCompleted(ctx, c, s.timesAfter(runs.ScheduledTime(s.once.key)))

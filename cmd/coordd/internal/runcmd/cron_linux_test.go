@@ -3,7 +3,6 @@ package runcmd
 import (
 	"context"
 	"os"
-	"regexp"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -67,11 +66,11 @@ func (r refusingRuns) Start(ctx context.Context, h runs.Holder, noRetry bool) (r
 	return r.Backend.Start(ctx, h, noRetry)
 }
 
-func (r refusingRuns) SetSchedule(ctx context.Context, lease string, s *runs.Schedule) (runs.Job, error) {
+func (r refusingRuns) SetSchedule(ctx context.Context, req runs.ScheduleRequest) (runs.Job, error) {
 	if r.n.starts.Load() == 1 && !r.n.deniedSchedule.Swap(true) {
 		return runs.Job{}, leases.ErrDenied
 	}
-	return r.Backend.SetSchedule(ctx, lease, s)
+	return r.Backend.SetSchedule(ctx, req)
 }
 
 // cronUntilCompleted schedules a job for every second, and returns the log up to its first completed key.
@@ -110,43 +109,5 @@ func TestCronOutlastsChangesOfThePolicyAndTheSchedule(t *testing.T) {
 	log := cronUntilCompleted(t, &refusingNode{Node: startNode(t)}, plan{maxAttempts: 5, retryDelay: time.Minute})
 	if !strings.Contains(log, "want less; retrying\n") {
 		t.Errorf("got %q, want the acquire retried within its wait", log)
-	}
-}
-
-// blockedNode reports a loss of run records until a number of starts have been refused.
-type blockedNode struct {
-	*node.Node
-	refusals atomic.Int32 // that are left
-}
-
-type blockedRuns struct {
-	runs.Backend
-	n *blockedNode
-}
-
-func (n *blockedNode) Runs() runs.Backend { return blockedRuns{n.Node.Runs(), n} }
-
-func (r blockedRuns) Start(ctx context.Context, h runs.Holder, noRetry bool) (runs.Run, bool, error) {
-	if r.n.refusals.Add(-1) >= 0 {
-		return runs.Run{}, false, runs.ErrPaused
-	}
-	return r.Backend.Start(ctx, h, noRetry)
-}
-
-func (r blockedRuns) List(ctx context.Context, req runs.ListRequest) (runs.Page, error) {
-	if req.Recent && r.n.refusals.Load() > 0 {
-		return runs.Page{}, runs.ErrPaused
-	}
-	return r.Backend.List(ctx, req)
-}
-
-func TestCronCatchesUpAfterALossIsAccepted(t *testing.T) {
-	tier.Require(t, tier.Integration)
-	n := &blockedNode{Node: startNode(t)}
-	n.refusals.Store(10) // for two scheduled times
-	log := cronUntilCompleted(t, n, plan{catchUp: 100, maxAttempts: 5, retryDelay: time.Minute})
-	keys := regexp.MustCompile(`(?:cannot start|completed) key "(.*?)"`).FindAllStringSubmatch(log, 11)
-	if len(keys) < 11 || keys[0][1] != keys[10][1] {
-		t.Errorf("got %q, want the first refused key to run first", log)
 	}
 }

@@ -7,7 +7,6 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/leases/clock"
 )
 
 // Limits of the delay between two terms.
@@ -23,7 +22,7 @@ func (j *job) campaign(ctx context.Context, c *client.Client) error {
 		if t.last {
 			return t.err
 		}
-		now := clock.System().Now()
+		now := j.now()
 		var wait time.Duration
 		wait, pause = backoff(pause, t)
 		j.logTermEnd(t, wait)

@@ -51,6 +51,9 @@ type job struct {
 	// startAttempt, if set, replaces Client.StartRun.
 	startAttempt func(context.Context, *client.Client, *client.Lease) (runs.Run, bool, error)
 	backend      leases.Backend // nil without a connection of its own
+	// Tests in virtual time set these to replace clock.System and supervisor.Start.
+	clock clock.Clock
+	spawn func(supervisor.Command) processTree
 
 	connected     bool        // a serving node has been found
 	accepted      atomic.Bool // an acquire was queued or granted, so the flags suited the cluster's settings
@@ -60,6 +63,27 @@ type job struct {
 	interrupted   bool        // by Ctrl-C
 	leaveToExpire bool        // the lease is left to expire instead of being released
 }
+
+// processTree is a running command. See supervisor.Tree.
+type processTree interface {
+	Extend(deadline clock.Instant)
+	Terminate()
+	Kill()
+	Signal(syscall.Signal)
+	Group() int
+	Stopped() <-chan syscall.Signal
+	Done() <-chan struct{}
+	Wait() supervisor.Result
+}
+
+func (j *job) startTree(c supervisor.Command) (processTree, error) {
+	if j.spawn != nil {
+		return j.spawn(c), nil
+	}
+	return supervisor.Start(c)
+}
+
+func (j *job) now() clock.Instant { return cmp.Or(j.clock, clock.System()).Now() }
 
 // outcome is how a term ended.
 type outcome int
@@ -134,7 +158,7 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 			return t
 		}
 		j.infof("%s; retrying", cli.OneLine(t.err))
-		if sig := j.idle(clock.System().Now().Add(min(pause/2+rand.N(pause/2), left)), nil); sig != 0 {
+		if sig := j.idle(j.now().Add(min(pause/2+rand.N(pause/2), left)), nil); sig != 0 {
 			return term{err: j.interruptedBeforeStart(sig), last: true}
 		}
 	}
@@ -192,7 +216,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		_ = j.recordResult(c, lease, failure(cli.ExitCode(err))) // otherwise it counts as interrupted
 		return term{outcome: failed, err: err, last: true}
 	}
-	ran, lost := clock.System().Now().Sub(startTime), lease.Err()
+	ran, lost := j.now().Sub(startTime), lease.Err()
 	if result.Lost && lost == nil { // the command was terminated ahead of the deadline
 		lost = j.renewErr(c, lease)
 	}
@@ -231,7 +255,7 @@ func (j *job) execute(
 	if j.once.key != "" {
 		j.limits.Settle = settleTime
 	}
-	tree, err := supervisor.Start(supervisor.Command{
+	tree, err := j.startTree(supervisor.Command{
 		Path: j.path, Args: j.argv,
 		Env: append(slices.Concat(os.Environ(), j.connEnv, j.onceEnv()),
 			"COORDD_LEASE="+j.name,
@@ -243,7 +267,7 @@ func (j *job) execute(
 	if err != nil {
 		return result, startTime, err
 	}
-	startTime = clock.System().Now()
+	startTime = j.now()
 	// Without Result.Signal, only this process can notice a Ctrl-C that the command catches.
 	tty := openTerminal(inPipeline() || j.once.key != "" && runtime.GOOS != "linux" || j.elect)
 	tty.offer(tree.Group())
@@ -264,7 +288,7 @@ func (j *job) execute(
 				j.infof("run %s: the lease is renewed again", j.name)
 			}
 			// A leader change or takeover ends sooner, and SIGTERM comes later.
-			overdue, reported = time.After(lease.Deadline().Sub(clock.System().Now())-j.ttl*2/5), false
+			overdue, reported = time.After(lease.Deadline().Sub(j.now())-j.ttl*2/5), false
 		case <-overdue:
 			reported = j.reportOverdue(c, lease)
 		case <-stop:
@@ -306,7 +330,7 @@ func (j *job) execute(
 
 // reportOverdue warns that the command is about to be stopped, and reports whether it did.
 func (j *job) reportOverdue(c *client.Client, lease *client.Lease) bool {
-	left := lease.Deadline().Sub(clock.System().Now()) - j.limits.Margin - j.limits.Grace
+	left := lease.Deadline().Sub(j.now()) - j.limits.Margin - j.limits.Grace
 	if lease.Err() != nil || left <= 0 {
 		return false
 	}
@@ -330,7 +354,7 @@ func isBroken(lost error) bool {
 // holdUntil keeps the lease after the command has exited. If a signal ends the wait early, the lease
 // is left to expire.
 func (j *job) holdUntil(lease *client.Lease, until clock.Instant) {
-	left := until.Sub(clock.System().Now())
+	left := until.Sub(j.now())
 	if left <= 0 || lease.Err() != nil {
 		return
 	}
@@ -357,7 +381,7 @@ func (j *job) stopOn(sig syscall.Signal) { j.stopping, j.interrupted = sig != 0,
 // the wait, or 0.
 func (j *job) idle(until clock.Instant, stop <-chan struct{}) (sig syscall.Signal) {
 	done := make(chan struct{})
-	timer := clock.AfterFunc(clock.System(), until, func() { close(done) })
+	timer := clock.AfterFunc(cmp.Or(j.clock, clock.System()), until, func() { close(done) })
 	defer timer.Stop()
 	for {
 		select {
@@ -382,7 +406,7 @@ func (j *job) release(ctx context.Context, lease *client.Lease) {
 		return
 	}
 	// After the deadline there is nothing to release.
-	timeout := min(cli.ReleaseTimeout, lease.Deadline().Sub(clock.System().Now()))
+	timeout := min(cli.ReleaseTimeout, lease.Deadline().Sub(j.now()))
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
 	if err := lease.Release(ctx); errors.Is(err, leases.ErrUnknownOutcome) {

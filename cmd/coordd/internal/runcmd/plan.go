@@ -54,12 +54,12 @@ func (p *plan) observe(job runs.Job, uptime time.Duration) {
 	p.notYet = p.schedule.Next(job.Now)
 }
 
-// next returns the scheduled time to run next, and when to run it. If that is after now, the caller
-// waits, calls observe and asks again.
+// next returns the scheduled time to run next, and when to run it by this host's clock. If that is after now, the
+// caller waits, calls observe and asks again.
 func (p *plan) next(now time.Time) (due, at time.Time) {
-	// A clock that is ahead must not complete times early, or they would be skipped when they come.
+	// A clock that is ahead must not drop times that the cluster has yet to reach.
 	reached := now.Round(0).Add(-p.startDelay)
-	if p.isEarly(reached) {
+	if !reached.Before(p.notYet) {
 		reached = p.notYet.Add(-time.Second)
 	}
 	before := reached
@@ -70,17 +70,11 @@ func (p *plan) next(now time.Time) (due, at time.Time) {
 		}
 	}
 	due = p.schedule.Next(latest(p.after, before, reached.Add(-maxAge)))
-	at = due.Add(p.startDelay)
-	switch {
-	case due.Equal(p.failed):
+	if due.Equal(p.failed) {
 		return due, p.retryAt
-	case p.isEarly(due) && !at.After(now):
-		return due, now.Add(min(max(now.Sub(at), 100*time.Millisecond), time.Minute))
 	}
-	return due, at
+	return due, due.Add(p.startDelay)
 }
-
-func (p *plan) isEarly(t time.Time) bool { return !t.Before(p.notYet) }
 
 // finish moves on from due and all earlier times.
 func (p *plan) finish(due time.Time) { p.after = latest(p.after, due) }

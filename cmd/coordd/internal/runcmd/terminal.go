@@ -90,7 +90,7 @@ func (t *terminal) restoreForeground(group int) bool {
 
 // onStop handles a command that sig has suspended. This process's group must stop too, because it
 // is the only one that the shell can see and resume.
-func (t *terminal) onStop(tree *supervisor.Tree, sig syscall.Signal) {
+func (t *terminal) onStop(tree processTree, sig syscall.Signal) {
 	if t == nil {
 		return
 	}
