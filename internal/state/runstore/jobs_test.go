@@ -259,7 +259,8 @@ func TestEachNightRunsOnceWhenTheScheduleChanges(t *testing.T) {
 		}
 		f.now = f.now.Add(20 * time.Hour)
 		isMissed := func(r runs.Run) bool { return r.Outcome == runs.Missed && !r.Dropped }
-		if j := f.jobs(t, "")[0]; strings.Join(ran, ", ") != tt.want || j.Overdue || slices.ContainsFunc(j.Recent, isMissed) {
+		if j := f.jobs(t, "")[0]; strings.Join(ran, ", ") != tt.want || j.Overdue ||
+			slices.ContainsFunc(j.Recent, isMissed) {
 			t.Errorf("%s: got %q and %q, want %s", name, ran, f.summary(t), tt.want)
 		}
 	}
@@ -476,7 +477,12 @@ func TestRunsDoNotDependOnTheList(t *testing.T) {
 			}
 			f.hang("c/jobs/")
 			first, second := f.complete(t, f.hoursAgo(0)), f.complete(t, f.hoursAgo(0))
-			if _, err := f.Clear(ctx, "job", f.hoursAgo(0)); err != nil || !first || second || !f.complete(t, f.hoursAgo(0)) {
+			if _, err := f.Clear(
+				ctx,
+				"job",
+				f.hoursAgo(0),
+			); err != nil || !first || second ||
+				!f.complete(t, f.hoursAgo(0)) {
 				t.Errorf("got %v, %v and %v, want a run before the clear and one after it", first, second, err)
 			}
 			time.Sleep(3 * listTimeout)

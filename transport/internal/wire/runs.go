@@ -9,7 +9,15 @@ import (
 )
 
 // outcomes is indexed by coorddv1.RunOutcome.
-var outcomes = []runs.Outcome{"", runs.Started, runs.Interrupted, runs.Failed, runs.Completed, runs.Missed, runs.Cleared}
+var outcomes = []runs.Outcome{
+	"",
+	runs.Started,
+	runs.Interrupted,
+	runs.Failed,
+	runs.Completed,
+	runs.Missed,
+	runs.Cleared,
+}
 
 func ToRun(r runs.Run) *coorddv1.Run {
 	return &coorddv1.Run{

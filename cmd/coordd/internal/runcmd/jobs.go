@@ -106,10 +106,15 @@ stay completed.`,
 		Example: "  coordd runs remove billing",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return printChange(cmd, &op, "remove it again", func(ctx context.Context, b runs.Backend) (cli.Document, error) {
-				removed, err := b.RemoveJob(ctx, args[0])
-				return removedView{Job: args[0], Removed: removed}, err
-			})
+			return printChange(
+				cmd,
+				&op,
+				"remove it again",
+				func(ctx context.Context, b runs.Backend) (cli.Document, error) {
+					removed, err := b.RemoveJob(ctx, args[0])
+					return removedView{Job: args[0], Removed: removed}, err
+				},
+			)
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	})
@@ -149,10 +154,15 @@ that may retry one. A scheduled time from before the loss also needs coordd runs
 			if len(args) > 0 && args[0] == "" { // an unset variable must not resume all jobs
 				return leases.ValidateName("")
 			}
-			return printChange(cmd, &op, "check coordd runs list", func(ctx context.Context, b runs.Backend) (cli.Document, error) {
-				ended, err := b.Resume(ctx, cli.OptionalArg(args))
-				return resumedView{Resumed: ended.Reason != "", Ended: ended}, err
-			})
+			return printChange(
+				cmd,
+				&op,
+				"check coordd runs list",
+				func(ctx context.Context, b runs.Backend) (cli.Document, error) {
+					ended, err := b.Resume(ctx, cli.OptionalArg(args))
+					return resumedView{Resumed: ended.Reason != "", Ended: ended}, err
+				},
+			)
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	})

@@ -76,8 +76,11 @@ func (j *job) skip(completed runs.Run) bool {
 
 // skipError returns the error for a key that is completed, which is usually nil.
 func (j *job) skipError() error {
-	return j.once.failIfManual(j.name, fmt.Sprintf("its key is completed; to repeat the work, run coordd runs clear %s %s",
-		cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)))
+	return j.once.failIfManual(
+		j.name,
+		fmt.Sprintf("its key is completed; to repeat the work, run coordd runs clear %s %s",
+			cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)),
+	)
 }
 
 // failIfManual fails a skipped Job that was created by hand, because its success would suggest that it ran.
@@ -85,7 +88,10 @@ func (f *onceFlags) failIfManual(lease, reason string) error {
 	if f.kubernetesJob == "" || isFromCronJob(f.kubernetesJob, time.Now()) {
 		return nil
 	}
-	return cli.Exit(cli.ExitNotRetried, fmt.Errorf("run %s: Job %s did not run, because %s", lease, f.kubernetesJob, reason))
+	return cli.Exit(
+		cli.ExitNotRetried,
+		fmt.Errorf("run %s: Job %s did not run, because %s", lease, f.kubernetesJob, reason),
+	)
 }
 
 // isFromCronJob reports whether a Job's name ends with a recent time in minutes since 1970, as those
