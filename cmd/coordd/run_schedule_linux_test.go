@@ -46,6 +46,11 @@ func TestRunSchedule(t *testing.T) {
 	succeeds(second, "billing "+key+", attempt 2")
 	succeeds(third, "skipped")
 
+	if got := command(t, "run", "--schedule", "@daily", "x", "--schedule", "@hourly", "--", "true"); got.code != 64 ||
+		!strings.Contains(got.stderr, "'@daily; @hourly'") {
+		t.Errorf("two schedules: got %+v, want an error that joins them", got)
+	}
+
 	// Only a Job that a CronJob created may skip the command and succeed.
 	for name, want := range map[string]int{
 		fmt.Sprint("billing-", due.Unix()/60): 0, fmt.Sprint("billing-", due.Unix()): 73,

@@ -26,6 +26,7 @@ var (
 	randomValue    = regexp.MustCompile(`\bH\b|~`)
 	lastWeekday    = regexp.MustCompile(`(?i)(\w)L\b`)
 	numericWeekday = regexp.MustCompile(`(^|[,-])[1-7]`)
+	extraStar      = regexp.MustCompile(`^\d+ (1?\d|2[0-3]) \* \S+ \S+ \*$`)
 	rangeItem      = regexp.MustCompile(`^([*?]|\w+)(?:-(\w+))?(?:/(\d+))?$`)
 )
 
@@ -106,7 +107,7 @@ func (s *Schedule) parseExpression(zone, text string) (_ *cron.SpecSchedule, err
 	f := strings.Fields(text)
 	switch {
 	case randomValue.MatchString(text):
-		return nil, errors.New("H and ~ have no fixed value; write a number")
+		return nil, errors.New("the symbols H and ~ have no fixed value; write a number")
 	case len(f) == 6 && (f[2] == "?" || f[4] == "?"): // AWS requires ? in one of its day fields
 		return nil, errors.New("six fields start with seconds, but these end with a year, as in AWS; remove the year")
 	case len(f) == 5:
@@ -133,6 +134,9 @@ func (s *Schedule) parseExpression(zone, text string) (_ *cron.SpecSchedule, err
 	}
 	if (day == "?" || strings.Contains(weekday, "#")) && numericWeekday.MatchString(weekday) {
 		s.warnf("weekday 1 is Monday here, but Sunday in Quartz and AWS; write names, such as MON-FRI or FRI#3")
+	}
+	if extraStar.MatchString(text) {
+		s.warnf("it runs every hour, because six fields start with seconds; remove a *, or write 0-23 as the hours")
 	}
 	// To choose between matching both day fields and either, crontab reads only their first characters.
 	if strings.ContainsAny(day[:1]+weekday[:1], "*?") != ((spec.Dom|spec.Dow)&wildcard != 0) {

@@ -146,6 +146,7 @@ func TestAmbiguousExpressionsWarn(t *testing.T) {
 		},
 		"Quartz":        {"0 0 * * 6#3", "0 0 * * 6L", "0 0 3 ? * 2-6", "0 3 ? * 1; @daily"},
 		"Kubernetes":    {"0 6 1-7 * */7", "0 6 */2 * MON", "0 6 1,* * MON"},
+		"every hour":    {"0 3 * * * *"},
 		"write 0 to":    {"*/90 * * * *", "0 0-23/48 * * *"},
 		"write 1-31/14": {"0 0 */14 * *"},
 	} {

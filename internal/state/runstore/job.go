@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
@@ -103,8 +104,11 @@ func (s *Store) SetSchedule(ctx context.Context, req runs.ScheduleRequest) (runs
 	}
 	e.jobState = j.jobState
 	view := e.view(req.Lease, now)
-	if now.Sub(toTime(j.ChangedAt)) < recentChange { // a crontab mails each warning
-		view.Warnings = append(append(view.Warnings, j.disagreement(req.Lease, now)...), j.leftOut(req, now)...)
+	if now.Sub(toTime(j.ChangedAt)) < recentChange {
+		view.Warnings = slices.Concat(view.Warnings, j.disagreement(req.Lease, now),
+			j.dropWarning(req.Lease, req.Schedule))
+	} else if !req.Continuous { // a crontab would mail them at every call, and the list still has them
+		view.Warnings = nil
 	}
 	return view, nil
 }

@@ -236,6 +236,10 @@ func TestEachNightRunsOnceWhenTheScheduleChanges(t *testing.T) {
 		"earlier, after that time":  {"1 15:00 0 15 * * *; 2 12:00 0 7 * * *; 3 07:00 0 7 * * *", "1 15:00, 3 07:00"},
 		"later, and then earlier":   {"1 02:00 0 2 * * *; 1 19:00 0 5 * * *; 2 03:00 0 3 * * *", "1 02:00, 2 03:00"},
 		"another day":               {"2 02:00 0 2 * * *; 2 02:00 0 2 * * 1-5; 3 02:09 0 2 * * *", "2 02:00, 3 02:00"},
+		"schedulers disagree, and call late": {
+			"1 02:15 0 2 * * *; 1 04:15 0 4 * * *; 2 02:15 0 2 * * *; 2 04:15 0 4 * * *; 3 02:15 0 2 * * *",
+			"1 02:00, 2 02:00, 3 02:00",
+		},
 		"schedulers disagree": {
 			"1 01:00 0 1 * * *; 1 02:00 0 2 * * *; 2 01:00 0 1 * * *; 2 02:00 0 2 * * *; 3 02:00 0 2 * * *",
 			"1 01:00, 2 01:00, 3 02:00",
@@ -477,11 +481,8 @@ func TestRunsDoNotDependOnTheList(t *testing.T) {
 			}
 			f.hang("c/jobs/")
 			first, second := f.complete(t, f.hoursAgo(0)), f.complete(t, f.hoursAgo(0))
-			if _, err := f.Clear(
-				ctx,
-				"job",
-				f.hoursAgo(0),
-			); err != nil || !first || second ||
+			_, err := f.Clear(ctx, "job", f.hoursAgo(0))
+			if err != nil || !first || second ||
 				!f.complete(t, f.hoursAgo(0)) {
 				t.Errorf("got %v, %v and %v, want a run before the clear and one after it", first, second, err)
 			}
@@ -514,5 +515,22 @@ func TestRecentRunsTakeAtMostTenReads(t *testing.T) {
 	f.complete(t, "again")
 	if page, err := f.List(t.Context(), runs.ListRequest{Lease: "job", Limit: 5}); len(page.Runs) != 5 {
 		t.Errorf("got %+v, %v, want also the runs that the list has lost", page, err)
+	}
+}
+
+func TestDroppedTimeIsListedAndExplained(t *testing.T) {
+	for earlier, want := range map[string]string{
+		"": "it passed before", "0 15 * * *": "it passed before", "0 2 * * *": "would repeat the work of 2026-01-02T02",
+	} {
+		f := newFixture(t)
+		if f.complete(t, "backfill"); earlier != "" {
+			f.schedule(t, earlier)
+		}
+		f.now = f.now.Add(36 * time.Hour)
+		j, _ := f.SetSchedule(t.Context(), runs.ScheduleRequest{Lease: "job", Schedule: parse("0 7 * * *")})
+		r := f.jobs(t, "")[0].Recent[0]
+		if !r.Dropped || r.Key != "2026-01-02T07:00:00Z" || !strings.Contains(fmt.Sprint(j.Warnings), want) {
+			t.Errorf("after %q: got %v and %q, want a dropped time and %q", earlier, r, j.Warnings, want)
+		}
 	}
 }

@@ -57,7 +57,8 @@ func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Dur
 		return
 	}
 	from := now.Add(-req.Waited)
-	if due := s.Due(from); !req.Continuous && from.Sub(due) <= maxAge || !enabled.On(rules.EditWaits) {
+	due := s.Due(from)
+	if !req.Continuous && (from.Sub(due) <= maxAge || h.expected(s, due)) || !enabled.On(rules.EditWaits) {
 		from = due.Add(-time.Millisecond)
 	}
 	var last, repeat time.Time
@@ -72,11 +73,19 @@ func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Dur
 
 	if passed := s.Latest(from); repeat.After(from) {
 		h.drop(repeat)
-	} else if old != nil && passed.After(cmp.Or(last, toTime(h.Versions[0].From))) {
+	} else if passed.After(last) && (old != nil || !req.Continuous) { // a new coordd cron has no use for it
 		h.drop(passed)
 		from = passed.Add(-time.Millisecond)
 	}
 	h.addVersion(s, from, toTime(max(toMillis(now), toMillis(last))))
+}
+
+// expected reports whether the job had the schedule s in the interval before at. Sites that disagree replace each
+// other's schedule at every call, and would drop all times if both called late.
+func (h schedules) expected(s *runs.Schedule, at time.Time) bool {
+	return slices.ContainsFunc(h.Versions, func(v scheduleVersion) bool {
+		return v.Expr == s.String() && v.From < toMillis(at)-1 && !s.Next(toTime(v.Until)).Before(at)
+	})
 }
 
 // inSamePeriod returns the first time of s after last, if it follows within half a period. It would repeat the work
@@ -174,22 +183,18 @@ func (h schedules) disagreement(lease string, now time.Time) []string {
 		"the same one, which can have several expressions with a semicolon between them", lease, h.expr(), h.ChangedFrom)}
 }
 
-// leftOut returns a warning about the time that the last change did not make due.
-func (h schedules) leftOut(req runs.ScheduleRequest, now time.Time) []string {
-	at := req.Schedule.Latest(toTime(h.Since))
-	var cause string
-	switch {
-	case h.ChangedFrom == "" && !req.Continuous && at.Equal(req.Schedule.Due(now)):
-		cause = "it is from before the job had a schedule"
-	case !slices.Contains(h.Dropped, toMillis(at)):
+// dropWarning returns a warning if the change to the current schedule s has dropped a time.
+func (h schedules) dropWarning(lease string, s *runs.Schedule) []string {
+	at, last, old := s.Latest(toTime(h.Since)), toTime(h.DueAtChange), parse(h.ChangedFrom)
+	if !slices.Contains(h.Dropped, toMillis(at)) || at.Equal(last) {
 		return nil
-	case h.DueAtChange == 0:
-		cause = "the schedule changed"
-	default:
-		cause = "the schedule changed after the time " + runs.ScheduledKey(toTime(h.DueAtChange))
 	}
-	return []string{fmt.Sprintf("job %q drops the time %s, because %s; to run it anyway, pass it as the key, "+
-		"as in coordd run %[1]q --once %[2]s -- COMMAND", req.Lease, runs.ScheduledKey(at), cause)}
+	cause := "it passed before the job got this schedule; to run it"
+	if old != nil && !last.IsZero() && inSamePeriod(last, old, s, toTime(h.ChangedAt)).Equal(at) {
+		cause = "it would repeat the work of " + runs.ScheduledKey(last) + "; only if you want a second run"
+	}
+	return []string{fmt.Sprintf("job %q drops the time %s, because %s, use coordd run %[1]q --once %[2]s -- COMMAND",
+		lease, runs.ScheduledKey(at), cause)}
 }
 
 // parse returns nil if there is no schedule, or this member lacks its time zone.

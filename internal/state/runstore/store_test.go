@@ -360,7 +360,7 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 func TestSimulation(t *testing.T) {
 	seeds := tier.Seeds(t, 300, 20000)
 	for i, without := range []rules.Set{
-		{}, rules.Without(rules.StartFence), rules.Without(rules.FinishFence), rules.Without(rules.ClearFence),
+		{}, rules.Without(rules.StartFence), rules.Without(rules.FinishFence),
 	} {
 		found, completions := 0, uint64(0)
 		for seed := range seeds {
@@ -374,6 +374,22 @@ func TestSimulation(t *testing.T) {
 		}
 		if i != 0 && found == 0 || completions < seeds/4 {
 			t.Errorf("mutation %d: got %d violations and %d completed keys in %d seeds", i, found, completions, seeds)
+		}
+	}
+}
+
+func TestStartThatWasDelayedPastAClearIsRejected(t *testing.T) {
+	for _, enabled := range []rules.Set{{}, rules.Without(rules.ClearFence)} {
+		f := newFixture(t)
+		f.cfg.Rules = enabled
+		f.arbiter.SetPlan(func(faulty.Call) faulty.Fault { // after the read of the lease
+			f.arbiter.SetPlan(nil)
+			f.complete(t, "k")
+			f.Clear(t.Context(), "job", "k")
+			return faulty.Fault{}
+		})
+		if _, started, err := f.Start(t.Context(), f.grant("k"), false); started == enabled.On(rules.ClearFence) {
+			t.Errorf("got %v, %v, want a start only without the rule", started, err)
 		}
 	}
 }

@@ -2,6 +2,7 @@ package runstore
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -90,7 +91,7 @@ func (e *summary) view(lease string, now time.Time) runs.Job {
 	if s := parse(v.Schedule); s != nil {
 		v.NextDue = s.Next(toTime(max(toMillis(now), e.Since)))
 		if warning := s.Warning(); warning != "" {
-			v.Warnings = []string{warning}
+			v.Warnings = []string{fmt.Sprintf("job %q: %s", lease, warning)}
 		}
 	}
 	slices.SortStableFunc(v.Recent, func(a, b runs.Run) int { return due(b).Compare(due(a)) })

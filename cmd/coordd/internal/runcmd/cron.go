@@ -35,6 +35,7 @@ On SIGTERM, it lets the current run finish and then exits.
 SCHEDULE is a crontab expression, in UTC unless it starts with CRON_TZ=ZONE.`,
 		Example: `  coordd cron billing '0 2 * * *' -- ./bill
   coordd cron billing '0 2 * * *' --start-delay 5m -- ./bill    # at the standby site
+  coordd cron export '0 9 * * *; 30 14 * * *' -- ./export       # twice a day
   coordd cron report 'CRON_TZ=Europe/Berlin 0 8 * * MON' -- ./report`,
 		DisableFlagsInUseLine: true,
 		ValidArgsFunction:     completeRun,
@@ -80,8 +81,7 @@ type scheduler struct {
 	staleAt clock.Instant // when the plan's choice of the key is too old to act on
 
 	started   time.Time
-	listed    runs.Job  // the cluster's last response
-	listedAt  time.Time // when that arrived
+	listedAt  time.Time // when the plan last observed the job
 	announced time.Time // the last time that was reported as the next
 	warned    []string  // the last warnings
 }
@@ -119,9 +119,9 @@ func (s *scheduler) awaitDue(ctx context.Context, c *client.Client) (_, key time
 	}
 	now := time.Now()
 	due, at := s.plan.next(now)
-	key = s.listed.Due(s.plan.schedule, due)
+	key = s.plan.key(due)
 	// A time that completed early would be skipped when it comes. The cluster's clock may be set during the wait.
-	clusterAt := now.Add(min(latest(due, key).Sub(s.listed.Now), time.Minute))
+	clusterAt := now.Add(min(latest(due, key).Sub(s.plan.job.Now), time.Minute))
 	if at = latest(at, key, clusterAt); at.After(now) {
 		s.announce(due, now)
 		if retryAt := now.Add(connectInterval); !s.connected && at.After(retryAt) {
@@ -150,27 +150,28 @@ func (s *scheduler) awaitDue(ctx context.Context, c *client.Client) (_, key time
 
 // refresh records the schedule, and gives the job to the plan.
 func (s *scheduler) refresh(ctx context.Context, c *client.Client) error {
+	var listed runs.Job
 	if err := s.callBeforeStart(ctx, func(ctx context.Context) (err error) {
-		s.listed, err = c.SetSchedule(ctx, s.name, s.plan.schedule, s.started)
+		listed, err = c.SetSchedule(ctx, s.name, s.plan.schedule, s.started)
 		return err
 	}); err != nil {
 		return err
 	}
 	s.listedAt = time.Now()
-	s.plan.observe(s.listed, s.listedAt.Sub(s.started))
-	if ahead := s.listedAt.Sub(s.listed.Now); ahead.Abs() > runs.MaxSkew {
-		s.listed.Warnings = append(s.listed.Warnings, fmt.Sprintf("this host's clock is about %s the cluster's, "+
+	if ahead := s.listedAt.Sub(listed.Now); ahead.Abs() > runs.MaxSkew {
+		listed.Warnings = append(listed.Warnings, fmt.Sprintf("this host's clock is about %s the cluster's, "+
 			"and a time starts only when both reach it; check the clocks",
 			runs.DescribeOffset(ahead.Round(time.Minute))))
 	}
+	s.plan.observe(listed, s.listedAt.Sub(s.started))
 	return s.connectEarly(ctx, c, s.conn.Timeout) // a cluster that fills up later would refuse a new client
 }
 
 // announce prints the job's warnings and its next time, if they are new.
 func (s *scheduler) announce(due, now time.Time) {
 	s.warnOnce()
-	if !due.After(s.listed.Since) { // a change of the schedule has dropped it
-		due = s.plan.schedule.Next(s.listed.Since)
+	if !due.After(s.plan.job.Since) { // a change of the schedule has dropped it
+		due = s.plan.schedule.Next(s.plan.job.Since)
 	}
 	if !due.Equal(s.announced) {
 		s.announced = due
@@ -181,7 +182,7 @@ func (s *scheduler) announce(due, now time.Time) {
 
 // warnOnce prints the job's warnings and the given ones, except those of the last call.
 func (s *scheduler) warnOnce(more ...string) {
-	all := slices.Concat(s.listed.Warnings, more)
+	all := slices.Concat(s.plan.job.Warnings, more)
 	for _, warning := range all {
 		if !slices.Contains(s.warned, warning) {
 			s.warnf("%s", warning)
@@ -192,7 +193,7 @@ func (s *scheduler) warnOnce(more ...string) {
 
 // timesAfter returns the latest scheduled times after key that the cluster has reached, with the latest first.
 func (s *scheduler) timesAfter(key time.Time) (later []time.Time) {
-	at := s.plan.schedule.Latest(s.listed.Now.Add(time.Since(s.listedAt)))
+	at := s.plan.schedule.Latest(s.plan.job.Now.Add(time.Since(s.listedAt)))
 	for ; at.After(key) && len(later) < runs.MaxRecent; at = s.plan.schedule.Latest(at.Add(-time.Second)) {
 		later = append(later, at)
 	}

@@ -106,6 +106,7 @@ type model struct {
 	callers      []*caller
 	table        *timetable
 	tableFrom    time.Time
+	earlier      map[*timetable][][2]time.Time // from and until when the job had each schedule
 	edit         edit
 	editors      map[*caller]bool
 	keys         map[time.Time]keyState
@@ -171,7 +172,10 @@ func (m *model) change(c *caller, started time.Time, warnings string) {
 	if old == nil && len(m.keys) == 0 {
 		limit = day
 	}
-	if !c.cron && started.Sub(s.due(started)) <= limit {
+	had := slices.ContainsFunc(m.earlier[s], func(span [2]time.Time) bool {
+		return span[0].Before(s.due(started).Add(-1)) && !span[1].Before(s.before(s.due(started)))
+	})
+	if !c.cron && (had || started.Sub(s.due(started)) <= limit) {
 		from = s.due(started).Add(-1)
 	}
 	e, passed := edit{since: from}, s.latest(from)
@@ -180,17 +184,16 @@ func (m *model) change(c *caller, started time.Time, warnings string) {
 		m.expect(old, m.tableFrom)
 		m.require(strings.Contains(warnings, "give all of its schedulers"), "warning: got %q after a change", warnings)
 		e.carried = m.edit.key(old.due(now))
-	} else if !c.cron && passed.Equal(s.due(now)) {
-		m.require(strings.Contains(warnings, runs.ScheduledKey(passed)), "warning: %q lacks %v", warnings, passed)
+		m.earlier[old] = append(m.earlier[old], [2]time.Time{m.tableFrom, latest(now, e.carried)})
 	}
 	if last := e.carried; !last.IsZero() {
 		if first := s.next(last); first.Sub(last) <= min(old.interval(now), s.interval(last), s.interval(first))/2 {
 			dropped = first
 		}
-		if passed.After(last) {
-			dropped, m.expected[passed] = passed, s
-		}
 		e.since = latest(from, last, dropped)
+	}
+	if passed.After(e.carried) && (old != nil || !c.cron) {
+		dropped, m.expected[passed] = passed, s
 	}
 	if !dropped.IsZero() {
 		m.dropped = append(m.dropped, dropped)

@@ -133,6 +133,7 @@ func simulate(t *testing.T, seed uint64, mut mutation) *model {
 	r := rand.New(rand.NewPCG(seed, 0))
 	s := &simulation{mutation: mut, rand: r, tables: timetables[seed%3], token: 1 << 32, model: model{
 		offset:  pick[time.Duration](r, 0, 0, 0, 5, -5, 70, -70) * time.Second,
+		earlier: map[*timetable][][2]time.Time{},
 		editors: map[*caller]bool{}, keys: map[time.Time]keyState{}, mostAttempts: map[time.Time]uint32{},
 		scheduled: map[time.Time]bool{}, expected: map[time.Time]*timetable{}, property: mut.breaks,
 	}}

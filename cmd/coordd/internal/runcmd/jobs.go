@@ -58,6 +58,7 @@ func writePause(w io.Writer, p runs.Pause) {
 
 func (v jobsView) row(j jobView) []string {
 	last := runs.Run{Key: "-", Outcome: "-"}
+	j.Recent = slices.DeleteFunc(slices.Clone(j.Recent), func(r runs.Run) bool { return r.Dropped })
 	if len(j.Recent) > 0 { // a run in progress explains why later times are missed
 		last = j.Recent[max(slices.IndexFunc(j.Recent, func(r runs.Run) bool { return r.Outcome == runs.Started }), 0)]
 	}
@@ -106,15 +107,11 @@ stay completed.`,
 		Example: "  coordd runs remove billing",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return printChange(
-				cmd,
-				&op,
-				"remove it again",
-				func(ctx context.Context, b runs.Backend) (cli.Document, error) {
-					removed, err := b.RemoveJob(ctx, args[0])
-					return removedView{Job: args[0], Removed: removed}, err
-				},
-			)
+			const advice = "remove it again"
+			return printChange(cmd, &op, advice, func(ctx context.Context, b runs.Backend) (cli.Document, error) {
+				removed, err := b.RemoveJob(ctx, args[0])
+				return removedView{Job: args[0], Removed: removed}, err
+			})
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	})
@@ -154,15 +151,11 @@ that may retry one. A scheduled time from before the loss also needs coordd runs
 			if len(args) > 0 && args[0] == "" { // an unset variable must not resume all jobs
 				return leases.ValidateName("")
 			}
-			return printChange(
-				cmd,
-				&op,
-				"check coordd runs list",
-				func(ctx context.Context, b runs.Backend) (cli.Document, error) {
-					ended, err := b.Resume(ctx, cli.OptionalArg(args))
-					return resumedView{Resumed: ended.Reason != "", Ended: ended}, err
-				},
-			)
+			const advice = "check coordd runs list"
+			return printChange(cmd, &op, advice, func(ctx context.Context, b runs.Backend) (cli.Document, error) {
+				ended, err := b.Resume(ctx, cli.OptionalArg(args))
+				return resumedView{Resumed: ended.Reason != "", Ended: ended}, err
+			})
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	})

@@ -76,11 +76,9 @@ func (j *job) skip(completed runs.Run) bool {
 
 // skipError returns the error for a key that is completed, which is usually nil.
 func (j *job) skipError() error {
-	return j.once.failIfManual(
-		j.name,
+	return j.once.failIfManual(j.name,
 		fmt.Sprintf("its key is completed; to repeat the work, run coordd runs clear %s %s",
-			cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)),
-	)
+			cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)))
 }
 
 // failIfManual fails a skipped Job that was created by hand, because its success would suggest that it ran.
@@ -88,10 +86,8 @@ func (f *onceFlags) failIfManual(lease, reason string) error {
 	if f.kubernetesJob == "" || isFromCronJob(f.kubernetesJob, time.Now()) {
 		return nil
 	}
-	return cli.Exit(
-		cli.ExitNotRetried,
-		fmt.Errorf("run %s: Job %s did not run, because %s", lease, f.kubernetesJob, reason),
-	)
+	return cli.Exit(cli.ExitNotRetried,
+		fmt.Errorf("run %s: Job %s did not run, because %s", lease, f.kubernetesJob, reason))
 }
 
 // isFromCronJob reports whether a Job's name ends with a recent time in minutes since 1970, as those
@@ -174,7 +170,9 @@ func (j *job) saveAndFinish(c *client.Client, lease *client.Lease, s *saver, r s
 func (j *job) completeKey(c *client.Client, lease *client.Lease, s *saver) (outcome, error) {
 	var result runs.Result
 	saveErr := j.saveWhileHeld(lease, s)
-	if saveErr != nil {
+	if saveErr != nil && lease.Err() != nil { // as after a crash; a pause would stop the site that has taken over
+		return interrupted, errors.Join(j.notSaved(saveErr), j.notCompleted("its lease was lost before the save"))
+	} else if saveErr != nil {
 		result.Pause = j.pauseReason(saveErr)
 	}
 	if err := j.recordResult(c, lease, result); err != nil {

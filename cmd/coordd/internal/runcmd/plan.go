@@ -23,9 +23,10 @@ type plan struct {
 	maxAttempts uint32
 	retryDelay  time.Duration
 
+	job     runs.Job  // as last observed
 	after   time.Time // only later times may run
 	notYet  time.Time // the first time that a member's clock has not reached; zero if unknown
-	failed  time.Time // the time whose attempt failed last
+	failed  time.Time // the key whose attempt failed last
 	retryAt time.Time
 }
 
@@ -51,8 +52,11 @@ func (p *plan) observe(job runs.Job, uptime time.Duration) {
 			p.after = job.Since
 		}
 	}
-	p.notYet = p.schedule.Next(job.Now)
+	p.job, p.notYet = job, p.schedule.Next(job.Now)
 }
+
+// key returns the time that runs at due, or zero. After a change of the schedule, several times may have one key.
+func (p *plan) key(due time.Time) time.Time { return p.job.Due(p.schedule, due) }
 
 // next returns the scheduled time to run next, and when to run it by this host's clock. If that is after now, the
 // caller waits, calls observe and asks again.
@@ -70,10 +74,10 @@ func (p *plan) next(now time.Time) (due, at time.Time) {
 		}
 	}
 	due = p.schedule.Next(latest(p.after, before, reached.Add(-maxAge)))
-	if due.Equal(p.failed) {
-		return due, p.retryAt
+	if at = due.Add(p.startDelay); p.key(due).Equal(p.failed) {
+		at = latest(at, p.retryAt)
 	}
-	return due, due.Add(p.startDelay)
+	return due, at
 }
 
 // finish moves on from due and all earlier times.
@@ -88,7 +92,7 @@ func (p *plan) fail(due time.Time, attempts uint32, now time.Time) (delay time.D
 	}
 	limit := p.schedule.Next(due).Sub(due) / time.Duration(p.maxAttempts)
 	delay = retry.Exponential(int(max(attempts, 1)-1), p.retryDelay, limit)
-	p.failed, p.retryAt = due, now.Add(delay)
+	p.failed, p.retryAt = p.key(due), now.Add(delay)
 	return delay, true
 }
 

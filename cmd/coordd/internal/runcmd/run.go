@@ -84,8 +84,7 @@ func (o *runOptions) register(fs *pflag.FlagSet) {
 	fs.DurationVar(&o.ttl, "ttl", client.DefaultTTL, "lease lifetime without a renewal, from 3s to 5m")
 	fs.Var(&o.wait, "wait", "how long to wait for the holder, or for an outage to end, before the command starts")
 	fs.BoolVar(&o.elect, "elect", false, "keep campaigning for the lease, and run the command in each term")
-	fs.StringVar(&o.schedule.expr,
-		"schedule", "", "like --once, with the latest time of this crontab `expression` as the key")
+	fs.Var(&o.schedule, "schedule", "like --once, with the latest time of this crontab `expression` as the key")
 	o.once.register(fs)
 	fs.DurationVar(&o.atLeast, "at-least", 0, "hold the lease for this long even if the command exits sooner")
 	fs.DurationVar(&o.atMost, "at-most", 0, "terminate the command after this long")

@@ -70,12 +70,8 @@ A date as KEY selects the scheduled times of that day, in UTC.`,
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
-	cmd.Flags().IntVar(
-		&limit,
-		"limit",
-		runs.MaxRecent,
-		"maximum number of runs, or 0 for all; more than the default is slow",
-	)
+	cmd.Flags().IntVar(&limit, "limit", runs.MaxRecent,
+		"maximum number of runs, or 0 for all; more than the default is slow")
 	return op.Register(cmd)
 }
 

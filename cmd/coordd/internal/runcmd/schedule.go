@@ -3,6 +3,7 @@ package runcmd
 import (
 	"context"
 	"fmt"
+	"os"
 	"time"
 
 	"github.com/coordd/coordd/client"
@@ -19,6 +20,18 @@ type scheduleFlag struct {
 	*runs.Schedule // nil without the flag
 	expr           string
 	startedAt      time.Time
+}
+
+func (f *scheduleFlag) String() string { return f.expr }
+func (f *scheduleFlag) Type() string   { return "string" }
+
+// Set refuses a second flag, which would silently replace the times of the first. A flag may replace the variable.
+func (f *scheduleFlag) Set(expr string) error {
+	if f.expr != "" && f.expr != os.Getenv(cli.EnvName("schedule")) {
+		return fmt.Errorf("it is given twice; write --schedule %s", cli.ShellQuote(f.expr+"; "+expr))
+	}
+	f.expr = expr
+	return nil
 }
 
 // applySchedule derives the key and the default of --wait from --schedule, for a start at now.

@@ -238,8 +238,11 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 		"final-save-loses-the-lease": func(o *outageJob, name string) {
 			o.failFinalSave(name)
 			o.endLease()
-			o.want(completed, cli.ExitUnsaved)
-			o.wantRecord(true)
+			o.want(interrupted, cli.ExitUnsaved)
+			page, err := o.Runs().List(o.t.Context(), runs.ListRequest{Lease: name, Limit: 1})
+			if err != nil || page.Pause.Err() != nil || page.Runs[0].Outcome != runs.Interrupted {
+				o.t.Errorf("got %+v, %v, want a key that another site may retry", page, err)
+			}
 		},
 		"final-save-abandoned": func(o *outageJob, name string) {
 			o.failFinalSave(name)
