@@ -534,3 +534,13 @@ func TestDroppedTimeIsListedAndExplained(t *testing.T) {
 		}
 	}
 }
+
+func TestNewJobDropsNoEarlierTime(t *testing.T) {
+	for _, continuous := range []bool{false, true} {
+		req := daily("job")
+		req.Continuous = continuous
+		if j, err := newFixture(t).SetSchedule(t.Context(), req); err != nil || len(j.Warnings)+len(j.Recent) > 0 {
+			t.Errorf("got %+v, %v, want no warning and no missed time", j, err)
+		}
+	}
+}

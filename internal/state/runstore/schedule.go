@@ -58,7 +58,8 @@ func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Dur
 	}
 	from := now.Add(-req.Waited)
 	due := s.Due(from)
-	if !req.Continuous && (from.Sub(due) <= maxAge || h.expected(s, due)) || !enabled.On(rules.EditWaits) {
+	inTime := !req.Continuous && (from.Sub(due) <= maxAge || h.expected(s, due))
+	if inTime || !enabled.On(rules.EditWaits) {
 		from = due.Add(-time.Millisecond)
 	}
 	var last, repeat time.Time
@@ -71,9 +72,10 @@ func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Dur
 	h.Since = max(toMillis(from), toMillis(last), toMillis(repeat))
 	h.DueAtChange, h.ChangedAt, h.ChangedFrom = toMillis(last), toMillis(now), h.expr()
 
+	// A time that has passed matters if the caller came to run it, or if the job has had a time before it.
 	if passed := s.Latest(from); repeat.After(from) {
 		h.drop(repeat)
-	} else if passed.After(last) && (old != nil || !req.Continuous) { // a new coordd cron has no use for it
+	} else if !inTime && passed.After(last) && (!req.Continuous || !last.IsZero()) {
 		h.drop(passed)
 		from = passed.Add(-time.Millisecond)
 	}

@@ -175,7 +175,8 @@ func (m *model) change(c *caller, started time.Time, warnings string) {
 	had := slices.ContainsFunc(m.earlier[s], func(span [2]time.Time) bool {
 		return span[0].Before(s.due(started).Add(-1)) && !span[1].Before(s.before(s.due(started)))
 	})
-	if !c.cron && (had || started.Sub(s.due(started)) <= limit) {
+	inTime := !c.cron && (had || started.Sub(s.due(started)) <= limit)
+	if inTime {
 		from = s.due(started).Add(-1)
 	}
 	e, passed := edit{since: from}, s.latest(from)
@@ -192,7 +193,7 @@ func (m *model) change(c *caller, started time.Time, warnings string) {
 		}
 		e.since = latest(from, last, dropped)
 	}
-	if passed.After(e.carried) && (old != nil || !c.cron) {
+	if !inTime && passed.After(e.carried) && (!c.cron || !e.carried.IsZero()) {
 		dropped, m.expected[passed] = passed, s
 	}
 	if !dropped.IsZero() {
