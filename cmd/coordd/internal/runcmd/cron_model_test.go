@@ -188,7 +188,8 @@ func (m *model) change(c *caller, started time.Time, warnings string) {
 		m.earlier[old] = append(m.earlier[old], [2]time.Time{m.tableFrom, latest(now, e.carried)})
 	}
 	if last := e.carried; !last.IsZero() {
-		if first := s.next(last); first.Sub(last) <= min(old.interval(now), s.interval(last), s.interval(first))/2 {
+		first := s.next(last)
+		if first.After(from) && first.Sub(last) <= min(old.interval(now), s.interval(last), s.interval(first))/2 {
 			dropped = first
 		}
 		e.since = latest(from, last, dropped)
