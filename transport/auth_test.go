@@ -32,6 +32,8 @@ func withUsages(usages ...x509.ExtKeyUsage) func(*x509.Certificate) {
 	return func(c *x509.Certificate) { c.ExtKeyUsage = usages }
 }
 
+func withoutURIs(c *x509.Certificate) { c.URIs = nil }
+
 // registeredMethods lists a server's methods by reflection.
 func registeredMethods(t *testing.T, conn *grpc.ClientConn) (methods []string) {
 	t.Helper()
@@ -102,6 +104,8 @@ func TestOnlyMemberCertificatesReachRaftAndInternalMethods(t *testing.T) {
 		"no usage":       ca.load("c2", withUsages()),
 		"any usage":      ca.load("c3", withUsages(x509.ExtKeyUsageAny)),
 		"no host":        ca.load("c4", func(c *x509.Certificate) { c.IPAddresses = nil }),
+		"web server":     ca.load("c6", withoutURIs),
+		"another URI":    ca.load("c7", func(c *x509.Certificate) { c.URIs[0].Host += ".example.com" }),
 		"client-only CA": clientCA.load("c5"),
 	} {
 		conn, client := clientConn(t, n.addr, cert), name != "member"
@@ -167,8 +171,9 @@ func TestClientCertificateCannotPoseAsServer(t *testing.T) {
 func TestCheckMemberNamesWhatIsMissing(t *testing.T) {
 	ca := newTestCA(t)
 	for want, err := range map[string]error{
-		"<nil>":        ca.load("a").CheckMember("127.0.0.1"),
-		"not 10.0.0.1": ca.load("b").CheckMember("10.0.0.1"),
+		"<nil>":                         ca.load("a").CheckMember("127.0.0.1"),
+		"not 10.0.0.1":                  ca.load("b").CheckMember("10.0.0.1"),
+		"lacks the URI coordd://member": ca.load("e", withoutURIs).CheckMember(""),
 		"lacks the extended key usage serverAuth": ca.load("c", withUsages(x509.ExtKeyUsageClientAuth)).CheckMember(""),
 		"lacks the extended key usage clientAuth": ca.load("d", withUsages(x509.ExtKeyUsageServerAuth)).CheckMember(""),
 	} {

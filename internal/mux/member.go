@@ -3,12 +3,17 @@ package mux
 import (
 	"crypto/x509"
 	"errors"
+	"fmt"
+	"net/url"
 	"slices"
 )
 
+// MemberURI returns the subjectAltName that marks a member certificate. Hosts and key usages are not
+// enough, because a web server's certificate from the same CA has them too.
+func MemberURI() *url.URL { return &url.URL{Scheme: "coordd", Host: "member"} }
+
 // VerifyMember returns nil if the verified chains of a TLS connection belong to a member
-// certificate: one that names a host and lists the extended key usage serverAuth. crypto/x509 also
-// accepts a missing or "any" usage, which would make a carelessly issued client a member.
+// certificate: one that names MemberURI and a host, and lists the extended key usage serverAuth.
 func VerifyMember(chains [][]*x509.Certificate) error {
 	if len(chains) == 0 {
 		return errors.New("not a member certificate: it was not verified")
@@ -19,6 +24,9 @@ func VerifyMember(chains [][]*x509.Certificate) error {
 	}
 	if len(leaf.DNSNames)+len(leaf.IPAddresses) == 0 {
 		return errors.New("not a member certificate: its subjectAltName has no host")
+	}
+	if !slices.ContainsFunc(leaf.URIs, func(u *url.URL) bool { return *u == *MemberURI() }) {
+		return fmt.Errorf("not a member certificate: its subjectAltName lacks the URI %s", MemberURI())
 	}
 	// The handshake checks the issuers of a caller's certificate only for clientAuth.
 	for _, chain := range chains {

@@ -22,6 +22,7 @@ import (
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/hostaddr"
+	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -141,6 +142,7 @@ func issue(dir, name string, lifetime time.Duration, member bool, hosts []string
 				"member %q has no host; pass its advertised host with --host", name)
 		}
 		cert.ExtKeyUsage = append(cert.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
+		cert.URIs = append(cert.URIs, mux.MemberURI())
 	}
 	return f.write(cert, key, &ca)
 }

@@ -44,7 +44,8 @@ var components = []struct{ packages, mayImport patterns }{
 	{"transport/api/...", "transport/api/..."},
 	{"tokens/guard/...", "tokens/..."},
 	{"leases/... internal/protocol/timing", "tokens leases"},
-	{"internal/pki internal/protocol/proof", "leases"},
+	{"internal/protocol/proof", "leases"},
+	{"internal/pki", "leases internal/mux"},
 	{"internal/identity", apiTypes + "internal/protocol/proof"},
 	{
 		"arbiter/blob arbiter/dynamodb arbiter/postgres arbiter/replicated",

@@ -47,7 +47,7 @@ type manifest struct {
 		Replicas                        int
 		PodManagementPolicy, SecretName string
 		PublishNotReadyAddresses        bool
-		DNSNames, Usages                []string
+		DNSNames, URIs, Usages          []string
 		Template                        map[string]any
 		JobTemplate                     struct {
 			Spec struct{ Template map[string]any }
@@ -450,7 +450,11 @@ func issueCertificates(t *testing.T, ca string, all []manifest) map[string]strin
 			"extendedKeyUsage=" + usages,
 		}
 		if len(m.Spec.DNSNames) > 0 {
-			args = append(args, "-addext", "subjectAltName=DNS:"+strings.Join(m.Spec.DNSNames, ",DNS:"))
+			names := "subjectAltName=DNS:" + strings.Join(m.Spec.DNSNames, ",DNS:")
+			for _, uri := range m.Spec.URIs {
+				names += ",URI:" + uri
+			}
+			args = append(args, "-addext", names)
 		}
 		writeKeyPair(t, dir, m.Metadata.Name, args...)
 		run(t, nil, "cp", ca+"/tls.crt", dir+"/ca.crt")

@@ -49,8 +49,9 @@ class Cert:
         builder = builder.add_extension(x509.BasicConstraints(usages is None, None), critical=True)
         if usages:
             builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        if name == "n1":
-            builder = builder.add_extension(x509.SubjectAlternativeName(HOSTS), critical=False)
+        if name in ("n1", "wiki"):
+            mark = [x509.UniformResourceIdentifier("coordd://member")] if name == "n1" else []
+            builder = builder.add_extension(x509.SubjectAlternativeName([*HOSTS, *mark]), critical=False)
         self.pem: bytes = builder.sign(signer.key, hashes.SHA256()).public_bytes(PEM)
         self.key_pem: bytes = self.key.private_bytes(
             PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -241,12 +242,15 @@ def test_files(member: Member, valid: dict[str, Any], tmp_path: Path, case: str)
     assert member.verdicts(valid | write(tmp_path, files)) == [verdict] * 2
 
 
-@pytest.mark.parametrize("usages", [MEMBER, [], [Usage.CLIENT_AUTH], [Usage.ANY_EXTENDED_KEY_USAGE]])
-def test_server_must_be_a_member(valid: dict[str, Any], tmp_path: Path, usages: Sequence[Any]) -> None:
+@pytest.mark.parametrize(
+    ("name", "usages"),
+    [("n1", MEMBER), ("wiki", MEMBER), ("n1", []), ("n1", [Usage.CLIENT_AUTH]), ("n1", [Usage.ANY_EXTENDED_KEY_USAGE])],
+)
+def test_server_must_be_a_member(valid: dict[str, Any], tmp_path: Path, name: str, usages: Sequence[Any]) -> None:
     """A real member would not load these certificates, so another server presents them."""
     (tmp_path / "server").mkdir()
     impostor = Member(tmp_path / "server")
-    files = impostor.install(Cert("n1", ISSUER, usages))
+    files = impostor.install(Cert(name, ISSUER, usages))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files["cert"], files["key"])
     context.set_alpn_protocols(["h2", "http/1.1"])
@@ -268,7 +272,7 @@ def test_server_must_be_a_member(valid: dict[str, Any], tmp_path: Path, usages: 
         subprocess.run(command, timeout=PATIENCE)
         with pytest.raises(coordd.Error), coordd.Client(impostor.addr, timeout=2, **valid).lease("job"):
             pass
-    assert requested == (ports if usages == MEMBER else set())
+    assert requested == (ports if (name, usages) == ("n1", MEMBER) else set())
 
 
 @pytest.mark.parametrize(

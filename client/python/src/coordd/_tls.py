@@ -17,6 +17,7 @@ from ._threads import call_off_hub, now
 
 PEM_CERTIFICATE = re.compile(rb"^-----BEGIN CERTIFICATE-----(.*?)^-----END CERTIFICATE-----", re.M | re.S)
 EXTENDED_KEY_USAGE, SERVER_AUTH = bytes.fromhex("551d25"), bytes.fromhex("2b06010505070301")  # OIDs
+MEMBER_URI = "coordd://member"
 TICKET = re.compile(r"coordd-ticket/[0-9a-f]{40}")
 REFRESH_WAIT = 0.1
 KEEP_TICKET = 1.0  # seconds after a response had it
@@ -145,10 +146,13 @@ def handshake(context: ssl.SSLContext, sock: socket.socket, host: str, on_queued
     except BaseException:
         tls.close()
         raise
-    if not names_host((tls.getpeercert() or {}).get("subjectAltName", ()), host):
+    names = (tls.getpeercert() or {}).get("subjectAltName", ())
+    if not names_host(names, host):
         problem = f"host mismatch: the certificate is not valid for {host}"
     elif SERVER_AUTH not in extended_key_usages(tls.getpeercert(binary_form=True) or b""):
         problem = "not a member certificate: it lacks the extended key usage serverAuth"
+    elif not any(name == ("URI", MEMBER_URI) for name in names):
+        problem = f"not a member certificate: its subjectAltName lacks the URI {MEMBER_URI}"
     else:
         return tls
     tls.close()

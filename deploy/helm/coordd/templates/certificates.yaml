@@ -10,6 +10,7 @@ spec:
   privateKey: {algorithm: ECDSA, rotationPolicy: Always}
   commonName: {{ include "coordd.members" . }}
   usages: [digital signature, server auth, client auth]
+  uris: ["coordd://member"]
   dnsNames:
     - {{ include "coordd.service" . }}
     # For kubectl port-forward. Browsers resolve this name to loopback, and no member advertises it.
