@@ -18,6 +18,7 @@
 // A name such as "@jobs/42" is delegated: one member grants all names in "@jobs" from its own
 // memory, without replication. That takes microseconds, but the leases end if that member crashes.
 //
+// DialConfig connects with a file from coordd init, or the variables of the coordd command.
 // RunOnce runs a job once per key, such as a date.
 // Elect runs a leader election. Get, List, Queue and Watch inspect the leases of all clients.
 // Checkpoint saves a job's progress, and Publish and Subscribe exchange messages between workers.

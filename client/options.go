@@ -64,7 +64,7 @@ func (w warnings) Enabled(ctx context.Context, l slog.Level) bool {
 func WithOwner(owner leases.Owner) Option { return func(o *options) { o.owner = owner } }
 
 func newOptions(opts []Option) options {
-	o := options{clock: clock.System(), owner: processOwner()}
+	o := options{clock: clock.System(), owner: processOwner(os.Getenv("COORDD_SITE"))}
 	for _, opt := range opts {
 		opt(&o)
 	}
@@ -74,10 +74,10 @@ func newOptions(opts []Option) options {
 }
 
 // processOwner describes this process. It falls back to the PID if the names are not valid labels.
-func processOwner() leases.Owner {
+func processOwner(site string) leases.Owner {
 	host, _ := os.Hostname() // informational, so it may stay empty
 	o := leases.Owner{
-		Label: filepath.Base(os.Args[0]), Site: os.Getenv("COORDD_SITE"), Host: host, PID: uint32(os.Getpid()),
+		Label: filepath.Base(os.Args[0]), Site: site, Host: host, PID: uint32(os.Getpid()),
 	}
 	c := leases.AcquireRequest{Name: "any", Attempt: leases.NewID(), TTL: DefaultTTL, Owner: o}
 	if c.Validate() != nil {

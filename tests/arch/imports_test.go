@@ -28,7 +28,7 @@ func (p patterns) match(path string) bool {
 
 const (
 	utilities = "internal/binenc internal/errs internal/hostaddr internal/logqueue internal/retry/... " +
-		"internal/protocol/rules internal/version"
+		"internal/protocol/rules internal/version internal/configfile"
 	apiTypes = " tokens leases leases/clock leases/runs internal/protocol/timing arbiter vclock vclock/checkpoints " +
 		"vclock/peers vclock/topics "
 	engines = " internal/protocol/authority internal/protocol/fallback internal/protocol/registers " +
@@ -40,7 +40,7 @@ const (
 // components lists what non-test code may import from this module, besides the utilities. The first
 // matching row applies. No row allows test code, so nothing shipped can import it.
 var components = []struct{ packages, mayImport patterns }{
-	{utilities + " tokens leases/clock arbiter vclock internal/memsnapshot", ""},
+	{utilities + " tokens leases/clock arbiter vclock internal/state/memsnapshot", ""},
 	{"transport/api/...", "transport/api/..."},
 	{"tokens/guard/...", "tokens/..."},
 	{"leases/... internal/protocol/timing", "tokens leases"},
@@ -75,7 +75,7 @@ var components = []struct{ packages, mayImport patterns }{
 	},
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
 		internal/protocol/delegation internal/protocol/floors internal/state/arbiterqueue
-		node/internal/gossip internal/health internal/hedge internal/identity internal/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/state/runstore`},
+		node/internal/gossip internal/health internal/hedge internal/identity internal/state/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/state/runstore`},
 	{
 		drills, apiTypes + drills +
 			"arbiter/replicated client node transport transport/api/... internal/protocol/authority",
@@ -86,7 +86,7 @@ var components = []struct{ packages, mayImport patterns }{
 
 // libraries lists the packages that may import each third-party library in non-test code.
 var libraries = map[patterns]patterns{
-	"github.com/hashicorp/raft github.com/hashicorp/go-hclog": "fsm node/... internal/memsnapshot internal/nodehook",
+	"github.com/hashicorp/raft github.com/hashicorp/go-hclog": "fsm node/... internal/state/memsnapshot internal/nodehook",
 
 	"github.com/anishathalye/porcupine": "internal/history",
 	"github.com/aws/...": "arbiter/dynamodb tokens/guard/dynamodb internal/retry/ddb " +
@@ -103,7 +103,7 @@ var libraries = map[patterns]patterns{
 	"github.com/KimMachineGun/automemlimit/...":    "cmd/coordd/internal/servecmd",
 	"go.uber.org/automaxprocs/...":                 "cmd/coordd/internal/servecmd",
 	"github.com/spf13/...":                         "cmd/...",
-	"go.yaml.in/...":                               "cmd/... transport/auth",
+	"go.yaml.in/...":                               "cmd/... client internal/configfile transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
 	"golang.org/x/...": "arbiter/replicated leases/clock internal/hostaddr internal/identity " +
 		"internal/state/runstore internal/mux leases node transport/auth transport/server cmd/...",

@@ -9,8 +9,8 @@ import (
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/identity"
-	"github.com/coordd/coordd/internal/memsnapshot"
 	"github.com/coordd/coordd/internal/nodehook"
+	"github.com/coordd/coordd/internal/state/memsnapshot"
 )
 
 // disk is a node's in-memory storage. It survives crashes.

@@ -118,6 +118,12 @@ def test_settings_come_from_the_environment(
     use(coordd.Client(auth_token_file=tmp_path / "token"), "jobs/env")
 
 
+def test_settings_come_from_a_file(member: Member) -> None:
+    file = member.certs / "coordd.yaml"
+    file.write_text(f"addr:\n  - 127.0.0.1:{member.port}\nca: ca.pem\ncert: job.pem\nkey: job.key\n")
+    use(coordd.Client(config=file), "jobs/file")
+
+
 def test_server_is_verified(member: Member) -> None:
     job = member.pair("job")
     with pytest.raises(coordd.AccessDenied, match="CERTIFICATE_VERIFY_FAILED"):

@@ -18,8 +18,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/coordd/coordd/internal/memsnapshot"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/state/memsnapshot"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/internal/testing/race"

@@ -7,6 +7,7 @@ import urllib.parse
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from ._addresses import job_cluster
+from ._config import load_settings
 from ._holder import Holder
 from ._run import ActiveRun, Run, decode_run
 from ._threads import refuse_eventlet
@@ -19,8 +20,9 @@ File = str | os.PathLike[str] | None
 class Client:
     """A client of one cluster. It is safe for concurrent use and after a fork, and needs no close.
 
-    An omitted argument is read from the variable that the coordd command uses:
+    An omitted argument is read from the variable that the coordd command uses, or else from config:
 
+        config           COORDD_CONFIG           a client's file, such as one from coordd init
         addr             COORDD_ADDR             members as HOST:PORT, or the URLs of their JSON API
         cluster_id       COORDD_CLUSTER_ID       the only cluster to use; by default, the first that responds
         ca               COORDD_CA               PEM file with the CA; enables TLS
@@ -37,6 +39,7 @@ class Client:
         self,
         addr: str | Sequence[str] | None = None,
         *,
+        config: File = None,
         cluster_id: str | None = None,
         ca: File = None,
         cert: File = None,
@@ -46,32 +49,27 @@ class Client:
         site: str | None = None,
         label: str | None = None,
     ) -> None:
-        def setting(value: File, name: str) -> str:
-            return os.environ.get(f"COORDD_{name}", "") if value is None else os.fspath(value)
-
-        ca_file, cert_file, key_file = setting(ca, "CA"), setting(cert, "CERT"), setting(key, "KEY")
-        token_file = setting(auth_token_file, "AUTH_TOKEN_FILE")
-        # One kind of credentials in the arguments overrides the other in the environment.
-        if cert and auth_token_file is None:
-            token_file = ""
-        elif auth_token_file and cert is None and cert_file:
-            cert_file = key_file = ""
-        files = ca_file, cert_file, key_file, token_file
+        given: dict[str, File] = {"cluster-id": cluster_id, "site": site, "ca": ca, "cert": cert, "key": key}
+        given["auth-token-file"] = auth_token_file
+        settings = load_settings(
+            None if config is None else os.fspath(config), {k: os.fspath(v) for k, v in given.items() if v is not None}
+        )
+        files = settings["ca"], settings["cert"], settings["key"], settings["auth-token-file"]
         credentials = Credentials(*files) if any(files) else None
         if addr is None:
-            addr = setting(None, "ADDR") or DEFAULT_ADDR
+            addr = settings["addr"] or DEFAULT_ADDR
         if timeout is None:
             timeout = duration("COORDD_TIMEOUT", 15)
         if not addr:
             raise ValueError("addr is empty: name at least one member")
         if not 0 < timeout < math.inf:
             raise ValueError(f"invalid timeout {timeout}: want more than 0 seconds")
-        cluster = setting(cluster_id, "CLUSTER_ID").lower()
+        cluster = settings["cluster-id"].lower()
         if (cluster or cluster_id is not None) and not re.fullmatch("[0-9a-f]{32}", cluster):
             raise ValueError(f"invalid cluster_id {cluster[:40]!r}: want 32 hexadecimal digits")
         addresses = addr.split(",") if isinstance(addr, str) else addr
         self._transport = Transport(addresses, credentials, timeout, cluster or job_cluster(addresses))
-        self._owner = {"site": setting(site, "SITE"), "label": label or program()}
+        self._owner = {"site": settings["site"], "label": label or program()}
 
     def lease(self, name: str, *, ttl: float | None = None, wait: float | None = None) -> Holder:
         """Hold a lease for the duration of a with or async with block.

@@ -41,23 +41,33 @@ func (c *ClientFlags) Register(fs *pflag.FlagSet) {
 	c.tls.Register(fs)
 }
 
-// Env returns the variables that make a child process connect in the same way, from any directory.
-func (c *ClientFlags) Env() []string {
-	env := []string{EnvName("addr") + "=" + c.Addrs.String()}
-	if id := c.cluster.String(); id != "" {
-		env = append(env, EnvName(clusterFlag)+"="+id)
+// Env returns the variables that make a child process connect in the same way, from any directory. It passes on a
+// client's file instead of its values, which would override the file of a child that has its own.
+func (c *ClientFlags) Env() (env []string) {
+	config := configOf(c.tls.fs)
+	export := func(flag, value string) {
+		inFile := config.clientFile != "" && config.values[flag] != ""
+		if !inFile && (value != "" || os.Getenv(EnvName(flag)) != "") { // a flag may have overridden the variable
+			env = append(env, EnvName(flag)+"="+value)
+		}
 	}
+	export(ConfigFlag, config.clientFile)
+	export("addr", c.Addrs.String())
+	export(clusterFlag, c.cluster.String())
 	for flag, file := range map[string]string{
 		"cert": c.tls.cert, "key": c.tls.key, "ca": c.tls.ca, tokenFileFlag: c.tls.token,
 	} {
 		if file != "" {
 			file, _ = filepath.Abs(file) // empty without a working directory
 		}
-		if file != "" || os.Getenv(EnvName(flag)) != "" { // a flag may have overridden the variable
-			env = append(env, EnvName(flag)+"="+file)
-		}
+		export(flag, file)
 	}
 	return env
+}
+
+// Site returns the site from the environment or the file, for a command without --site.
+func (c *ClientFlags) Site() string {
+	return cmp.Or(os.Getenv(EnvName("site")), configOf(c.tls.fs).values["site"])
 }
 
 // chosenCluster returns the only cluster to use at addrs, or zero.

@@ -19,6 +19,9 @@ func Execute(ctx context.Context, root *cobra.Command, args []string, stdin io.R
 	running := false
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		err := ApplyEnv(cmd.Flags())
+		if err == nil {
+			err = applyConfig(cmd.Flags())
+		}
 		running = err == nil
 		return err
 	}
@@ -58,6 +61,7 @@ func Setup(root *cobra.Command) *cobra.Command {
 		&cobra.Command{Use: "environment", Long: environmentHelp})
 	for _, cmd := range Subcommands(root) {
 		cmd.Flags().SortFlags = false
+		addConfigFlag(cmd)
 		BindEnv(cmd.Flags())
 		if cmd.Args != nil && !cmd.HasSubCommands() {
 			cmd.Args = withUsage(cmd.Args)

@@ -98,13 +98,14 @@ func queryForCompletion(cmd *cobra.Command, fn func(context.Context, *transport.
 	var conn ClientFlags
 	fs := pflag.NewFlagSet(cmd.Name(), pflag.ContinueOnError)
 	conn.Register(fs)
+	fs.Var(new(config), ConfigFlag, "")
 	BindEnv(fs)
 	fs.VisitAll(func(f *pflag.Flag) {
 		if given := cmd.Flags().Lookup(f.Name); given != nil && given.Changed {
 			_ = fs.Set(f.Name, given.Value.String())
 		}
 	})
-	_ = ApplyEnv(fs)
+	_, _ = ApplyEnv(fs), applyConfig(fs)
 	c, err := conn.Dial()
 	if err != nil {
 		return

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/configfile"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -54,7 +55,7 @@ func EnvName(flag string) string {
 	if flag == "token" {
 		flag = "fencing-token"
 	}
-	return "COORDD_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
+	return configfile.EnvName(flag)
 }
 
 // ApplyEnv sets flags from non-empty environment variables, unless the command line has set them.

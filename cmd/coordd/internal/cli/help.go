@@ -10,7 +10,8 @@ import (
 )
 
 const environmentHelp = `Every flag has an environment variable: --election-timeout is
-COORDD_ELECTION_TIMEOUT. The command line takes precedence. The exceptions are:
+COORDD_ELECTION_TIMEOUT. The command line overrides variables, which override the
+file in --config or COORDD_CONFIG. These flags have other variables:
 
   --token                      COORDD_FENCING_TOKEN, which coordd run exports
   coordd arbiter --table ...   COORDD_ARBITER_TABLE ..., as for coordd serve

@@ -53,7 +53,7 @@ holds it, the exit code is 75.`,
   coordd lease acquire nightly --label backup -o json`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			owner := parentOwner(label)
+			owner := parentOwner(label, conn.Site())
 			if attempt.String() != "" { // a retry from another process must send the same request
 				owner.PID = 0
 			}
@@ -88,8 +88,8 @@ holds it, the exit code is 75.`,
 }
 
 // parentOwner describes the parent process, which is the real holder.
-func parentOwner(label string) leases.Owner {
-	owner := leases.Owner{Label: label, Site: os.Getenv(cli.EnvName("site")), PID: uint32(os.Getppid())}
+func parentOwner(label, site string) leases.Owner {
+	owner := leases.Owner{Label: label, Site: site, PID: uint32(os.Getppid())}
 	owner.Host, _ = os.Hostname() // for display only
 	if len(owner.Host) > leases.MaxLabel {
 		owner.Host = ""

@@ -106,7 +106,7 @@ elapsed since your last successful renewal began.`,
 			r := renewal{held: held}
 			if reclaim != 0 {
 				r.reclaim = &leases.ReclaimRequest{
-					Ref: held, Proof: leases.Proof(proof), TTL: reclaim, Owner: parentOwner(label),
+					Ref: held, Proof: leases.Proof(proof), TTL: reclaim, Owner: parentOwner(label, h.Site()),
 					Attributes: []byte(attributes),
 				}
 				if err := r.reclaim.Validate(); err != nil {

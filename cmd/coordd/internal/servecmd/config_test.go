@@ -30,7 +30,7 @@ func example(t *testing.T, f *pflag.Flag) (yaml, want string) {
 	t.Helper()
 	switch f.Value.Type() {
 	case "string":
-		return "x", "x"
+		return "/x", "/x"
 	case "host:port":
 		return "10.0.0.9:1234", "10.0.0.9:1234"
 	case "host:port,...":

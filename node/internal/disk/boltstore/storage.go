@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/internal/identity"
-	"github.com/coordd/coordd/internal/memsnapshot"
+	"github.com/coordd/coordd/internal/state/memsnapshot"
 )
 
 // Storage holds Raft's stores. Wrap Logs and Stable in the stall watchdog before adding a

@@ -1,0 +1,187 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"net/url"
+	"regexp"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"go.yaml.in/yaml/v3"
+
+	"github.com/coordd/coordd/internal/configfile"
+)
+
+// ConfigFlag names the file of a member or a client.
+const ConfigFlag = "config"
+
+// config is the value of --config in all commands but serve, which reads every key of a member's file itself.
+type config struct {
+	name    string
+	arbiter bool // the command manages a member's arbiter; dev and drill must never get its stores
+
+	clientFile string            // the absolute path, if it is a client's file
+	values     map[string]string // the file's values that nothing overrides, by flag
+}
+
+func (c *config) String() string     { return c.name }
+func (c *config) Type() string       { return "string" }
+func (c *config) Set(s string) error { c.name = s; return nil }
+
+// addConfigFlag adds --config to a command that a file has settings for.
+func addConfigFlag(cmd *cobra.Command) {
+	fs := cmd.Flags()
+	c := &config{arbiter: cmd.Parent().Name() == "arbiter"}
+	switch {
+	case fs.Lookup(ConfigFlag) != nil:
+	case fs.Lookup("ca") != nil:
+		fs.Var(c, ConfigFlag, "configuration `file` of a client or a member")
+		_ = fs.SetAnnotation(ConfigFlag, sectionAnnotation, fs.Lookup("ca").Annotations[sectionAnnotation]) // it exists
+	case c.arbiter || fs.Lookup("data-dir") != nil:
+		fs.Var(c, ConfigFlag, "configuration `file` of a member")
+	}
+}
+
+// configOf returns an empty config if fs has none.
+func configOf(fs *pflag.FlagSet) *config {
+	if fs != nil && fs.Lookup(ConfigFlag) != nil {
+		if c, ok := fs.Lookup(ConfigFlag).Value.(*config); ok {
+			return c
+		}
+	}
+	return &config{}
+}
+
+// applyConfig sets flags from the file in --config, unless the command line or the environment has set them.
+func applyConfig(fs *pflag.FlagSet) error {
+	c := configOf(fs)
+	if c.name == "" {
+		return nil
+	}
+	file, err := configfile.Read(c.name)
+	if err != nil {
+		return fmt.Errorf("--config %w", err)
+	}
+	if !file.Has("name", "listen", "data-dir", "arbiter") {
+		c.clientFile = file.Path
+	}
+	c.values = map[string]string{}
+	given := func(flag string) bool { return fs.Changed(flag) && c.values[flag] == "" }
+	return file.Each(func(key, value *yaml.Node) (err error) {
+		flag, text := key.Value, value.Value
+		if c.clientFile != "" {
+			text, err = file.ClientValue(flag, value)
+		} else if flag = c.memberFlag(file, flag, given); fs.Lookup(flag) != nil {
+			text, err = FlagText(file, fs.Lookup(flag), value)
+		}
+		// In arbiter recover, --cluster-id sets the ID instead of checking it.
+		if err != nil || configfile.Overridden(flag, given) || flag == clusterFlag && fs.Lookup("addr") == nil {
+			return err
+		}
+		c.values[flag] = text
+		if f := fs.Lookup(flag); f != nil {
+			if err := f.Value.Set(text); err != nil {
+				return fmt.Errorf("invalid %s %q: %s", key.Value, text, ExpectedValue(f, err))
+			}
+			MarkFromFile(fs, flag, file, key.Line)
+		}
+		return nil
+	})
+}
+
+// memberFlag returns the flag that a key of a member's file sets, or "". Keys are listed one by one, because
+// others, such as name, mean something else outside serve.
+func (c *config) memberFlag(file *configfile.File, key string, given func(flag string) bool) string {
+	switch key {
+	case "site", "ca", "cert", "key":
+		return key
+	case "advertise", "listen":
+		if key == "advertise" || !file.Has("advertise") {
+			return "addr"
+		}
+	case "data-dir", "admin-socket":
+		if !given("addr") && !given("data-dir") && !given("admin-socket") { // those name another member
+			return key
+		}
+	case "arbiter", "arbiter-id", "max-ttl":
+		if c.arbiter {
+			return key
+		}
+	}
+	return ""
+}
+
+// MarkFromFile records that a line of a file has set a flag.
+func MarkFromFile(fs *pflag.FlagSet, flag string, file *configfile.File, line int) {
+	fs.Lookup(flag).Changed = true
+	_ = fs.SetAnnotation(flag, SourceAnnotation, []string{fmt.Sprintf("%s, line %d", file.Name, line)}) // it exists
+}
+
+// FlagText converts a value of a member's file to the flag's command-line syntax, and resolves its paths.
+func FlagText(file *configfile.File, f *pflag.Flag, value *yaml.Node) (string, error) {
+	text, err := scalar(f, value)
+	switch kind, _ := pflag.UnquoteUsage(f); {
+	case err != nil:
+		return "", fmt.Errorf("%s: %w", f.Name, err)
+	case kind == "file" || kind == "directory":
+		return file.Resolve(text), nil
+	case strings.HasSuffix(f.Value.Type(), URLListType):
+		return ReplaceStoreFiles(text, file.Resolve), nil
+	}
+	return text, nil
+}
+
+var storeFile = regexp.MustCompile(`[?&](key_file|password_file|passfile|sslrootcert|sslcert|sslkey)=[^&\s]+`)
+
+// ReplaceStoreFiles replaces each path in the parameters of store URLs.
+func ReplaceStoreFiles(urls string, replace func(path string) string) string {
+	return storeFile.ReplaceAllStringFunc(urls, func(parameter string) string {
+		name, escaped, _ := strings.Cut(parameter, "=")
+		path, err := url.QueryUnescape(escaped)
+		if err != nil || parameter[1:] == "sslrootcert=system" {
+			return parameter
+		}
+		return name + "=" + strings.NewReplacer("%2F", "/", "+", "%20").Replace(url.QueryEscape(replace(path)))
+	})
+}
+
+func scalar(f *pflag.Flag, value *yaml.Node) (string, error) {
+	kind, list := strings.CutSuffix(f.Value.Type(), ",...")
+	separator := ","
+	if strings.HasSuffix(kind, URLListType) {
+		kind, list, separator = "URLs", true, " "
+	}
+	if list && value.Kind == yaml.SequenceNode {
+		var items []string
+		for _, item := range value.Content {
+			if item.ShortTag() != "!!str" {
+				return "", fmt.Errorf("want a list of %s, not %q", kind, item.Value)
+			}
+			items = append(items, item.Value)
+		}
+		return strings.Join(items, separator), nil
+	}
+	if f.Name == "arbiter-id" && value.Kind == yaml.ScalarNode && value.Value != "" { // it may look like a number
+		return value.Value, nil
+	}
+	tag, want := "!!str", "want a quoted string"
+	switch f.Value.Type() {
+	case "bool":
+		tag, want = "!!bool", ExpectedValue(f, nil)
+	case "int", "uint32", "uint64":
+		tag, want = "!!int", ExpectedValue(f, nil)
+	case "duration":
+		want = ExpectedValue(f, nil)
+	}
+	switch value.ShortTag() {
+	case tag:
+		return value.Value, nil
+	case "!!null":
+		return "", errors.New("missing value; set one or remove the line")
+	case "!!seq", "!!map":
+		return "", fmt.Errorf("%s, not a list or a mapping", want)
+	}
+	return "", fmt.Errorf("invalid value %q: %s", value.Value, want)
+}
