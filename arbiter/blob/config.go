@@ -65,10 +65,12 @@ func open(c Config, base *http.Transport) (*Store, error) {
 		}
 		name, address = name+" at "+u.Host, strings.TrimSuffix(u.String(), "/")
 	}
-	network := remote.Client(remote.Transport(base))
+	network := remote.Client(remote.NewPool(base))
 	options := &container.ClientOptions{ClientOptions: azcore.ClientOptions{
 		Transport: network, Retry: policy.RetryOptions{MaxRetries: -1},
 	}}
+	// By default, one 503 adds a round trip to every write for a minute.
+	options.ExpectContinueBehavior.Mode = container.ExpectContinueModeOff
 	return &Store{
 		client: c.client(address+"/"+c.Container, options, base),
 		calls: remote.NewCaller(remote.Options{

@@ -258,3 +258,25 @@ func TestManagedIdentityRecovers(t *testing.T) {
 	}
 	awaitLoad(t, s, time.Second)
 }
+
+func TestRecoversFromRefusals(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "key")
+	must(t, os.WriteFile(file, []byte(azuritelocal.Key), 0o600))
+	for code, status := range map[string]int{
+		"AuthenticationFailed": 403, "ContainerNotFound": 404, "ContainerDisabled": 409, "ServerBusy": 503,
+	} {
+		t.Run(code, func(t *testing.T) {
+			t.Parallel()
+			endpoint, end := remotetest.RefusingServer(t,
+				func(w http.ResponseWriter, _ *http.Request) { fail(w, status, code) },
+				func(w http.ResponseWriter, r *http.Request) {
+					if r.Header.Get("Expect") != "" {
+						t.Error("the write takes an extra round trip")
+					}
+					w.WriteHeader(http.StatusCreated)
+				})
+			s := openStore(t, Config{Endpoint: endpoint, Container: "coordd", KeyFile: file}, new(http.Transport))
+			remotetest.Recovers(t, s, end)
+		})
+	}
+}

@@ -72,7 +72,7 @@ func open(
 		buildable = awshttp.NewBuildableClient()
 	}
 	if rt == nil {
-		rt = remote.Transport(buildable.GetTransport())
+		rt = remote.NewPool(buildable.GetTransport())
 	}
 	client := remote.Client(rt)
 	s := &Store{table: c.Table, credentials: newCredentials(sdkConfig, more), calls: remote.NewCaller(remote.Options{

@@ -70,7 +70,11 @@ func (s *Store) setUp(ctx context.Context, emulator bool, create tableStep) (don
 	ctx, cancel := context.WithTimeoutCause(ctx, tableTimeout, fmt.Errorf("not ready after %v", tableTimeout))
 	defer cancel()
 	for _, step := range []tableStep{create, s.checkKey, s.enableProtection, s.enableRecovery} {
-		f, err := step(ctx)
+		var f check.Finding
+		err := s.poll(ctx, func() (_ bool, err error) {
+			f, err = step(ctx)
+			return err == nil, err
+		})
 		switch {
 		case emulator && hasCode(err, codeUnknownOperation):
 			f = check.Warn(f.Check, "skipped: not supported by this emulator")
@@ -188,11 +192,13 @@ func (s *Store) enableRecovery(ctx context.Context) (check.Finding, error) {
 	})
 }
 
-// poll calls try periodically until it reports done, fails, or ctx ends.
+// poll calls try periodically until it reports done, fails, or ctx ends. A missing table is no failure,
+// because the metadata of a new one is eventually consistent.
 func (s *Store) poll(ctx context.Context, try func() (done bool, err error)) error {
 	for {
 		done, err := try()
-		if done || err != nil {
+		missing := hasCode(err, "ResourceNotFoundException") || hasCode(err, "TableNotFoundException")
+		if done || err != nil && !missing {
 			return err
 		}
 		if err := clock.Wait(ctx, s.calls.Clock, s.calls.Clock.Now().Add(pollInterval)); err != nil {

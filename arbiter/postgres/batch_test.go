@@ -19,8 +19,8 @@ import (
 // queueWrites starts maxBatch writes, and frees a connection when all wait for one. Each key gets two of them.
 func queueWrites(t *testing.T, s *Store, data string) (writes []arbiter.Write, results []chan error) {
 	var last *pgxpool.Conn
-	for s.pool.Stat().AcquiredConns() < maxConns {
-		conn, err := s.pool.Acquire(t.Context())
+	for s.pool.Load().Stat().AcquiredConns() < maxConns {
+		conn, err := s.pool.Load().Acquire(t.Context())
 		must(t, err)
 		defer conn.Release()
 		last = conn
@@ -67,7 +67,7 @@ func TestWaitingCallsShareATransactionIfTheyAreSmall(t *testing.T) {
 			checkWrite(t, s, keyOf(i), w, <-results[i])
 		}
 		var got int
-		must(t, s.pool.QueryRow(t.Context(), "SELECT count(DISTINCT xmin::text) FROM "+s.table).Scan(&got))
+		must(t, s.pool.Load().QueryRow(t.Context(), "SELECT count(DISTINCT xmin::text) FROM "+s.table).Scan(&got))
 		if got != want {
 			t.Errorf("%d bytes: got %d transactions, want %d", size, got, want)
 		}
@@ -79,7 +79,7 @@ func TestBlockedCallDoesNotFailItsBatch(t *testing.T) {
 		"ALTER TABLE %s ADD CHECK (key <> 'k0')", "BEGIN; INSERT INTO %s VALUES ('k0', 1, '', '', '')",
 	} {
 		s := createLocal(t)
-		other, err := s.pool.Acquire(t.Context())
+		other, err := s.pool.Load().Acquire(t.Context())
 		must(t, err)
 		defer other.Release()
 		_, err = other.Exec(t.Context(), fmt.Sprintf(sql, s.table))

@@ -12,6 +12,7 @@ import (
 	"net/url"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -27,8 +28,14 @@ import (
 // DefaultTable is the table's name unless Config.Table is set.
 const DefaultTable = "coordd_arbiter"
 
-// maxConns lets five members stay below PostgreSQL's default limit of 100 connections.
-const maxConns = 16
+// Parameters returns the names that Config.Params may have. They are those of pgx, except for passwords,
+// and for those that name another server or database or keep unused connections open.
+func Parameters() []string {
+	return strings.Fields(`application_name channel_binding connect_timeout default_query_exec_mode
+		description_cache_capacity max_protocol_version min_protocol_version options passfile pool_max_conn_idle_time
+		pool_max_conn_lifetime pool_max_conns require_auth ssl sslcert sslcertmode sslkey sslmode sslnegotiation
+		sslrootcert sslsni statement_cache_capacity target_session_attrs user`)
+}
 
 // poolerPeriod is how long logins omit tcpSettings after a rejection, which may have had another cause.
 const poolerPeriod = time.Hour
@@ -42,11 +49,14 @@ type Config struct {
 	Port           string // default: 5432
 	User           string
 	Table          string        // NAME or SCHEMA.NAME; default: DefaultTable
-	SSLMode        string        // default: PGSSLMODE, or verify-full unless Host is a loopback address
-	SSLRootCert    string        // file with the server's CA; default: the system's CAs
 	PasswordFile   string        // holds only the password
 	Timeout        time.Duration // limit per call, including retries; default: 5s
 	Log            *slog.Logger  // default: discard
+
+	// Params has further connection parameters; see Parameters. sslmode defaults to PGSSLMODE, or to
+	// verify-full unless Host is a loopback address. connect_timeout is capped at 5s. pool_max_conns
+	// defaults to an eighth of the server's connection limit, between 2 and 16.
+	Params url.Values
 }
 
 // Open validates c and returns a store. It opens no connection.
@@ -57,9 +67,19 @@ func Open(c Config) (*Store, error) {
 		return nil, errors.New("one PostgreSQL host and a database are required")
 	case !tableName.MatchString(c.Table):
 		return nil, errors.New("invalid table: want NAME or SCHEMA.NAME, of letters, digits and underscores")
+	case !slices.Contains([]string{"", "any", "primary", "read-write"}, c.Params.Get("target_session_attrs")):
+		return nil, errors.New("invalid target_session_attrs: a standby returns stale data; want primary or read-write")
+	}
+	for name := range c.Params {
+		if !slices.Contains(Parameters(), name) {
+			return nil, fmt.Errorf("unsupported parameter %.30q; want %s", name, strings.Join(Parameters(), ", "))
+		}
 	}
 	config, err := pgxpool.ParseConfig(c.url())
 	if err != nil {
+		if e, ok := errors.AsType[*pgconn.ParseConfigError](err); ok {
+			e.ConnString = "postgres://..." // the user did not write this URL
+		}
 		return nil, err
 	}
 	source := "PGPASSWORD or the PostgreSQL password file"
@@ -68,17 +88,31 @@ func Open(c Config) (*Store, error) {
 	}
 	s := &Store{
 		table: pgx.Identifier(strings.Split(c.Table, ".")).Sanitize(), login: remote.NewCredential(source, c.load),
+		used: make(chan struct{}, 1),
 	}
-	config.MaxConns, config.MaxConnIdleTime, config.MaxConnLifetimeJitter = maxConns, time.Minute,
-		config.MaxConnLifetime/2
+	config.MaxConnLifetimeJitter = config.MaxConnLifetime / 2
+	// A login that hangs keeps its place in the pool, even after the server has recovered.
+	timeout := &config.ConnConfig.ConnectTimeout
+	*timeout = min(cmp.Or(*timeout, remote.ConnectTimeout), remote.ConnectTimeout)
 	config.ShouldPing = func(context.Context, pgxpool.ShouldPingParams) bool { return false } // it costs a round trip
 	config.BeforeConnect = s.beforeConnect
-	if s.pool, err = pgxpool.NewWithConfig(context.Background(), config); err != nil {
+	pool, err := pgxpool.NewWithConfig(context.Background(), config)
+	if err != nil {
 		return nil, err
 	}
+	s.pool.Store(pool)
 	name := fmt.Sprintf("PostgreSQL table %s in %s at %s",
 		c.Table, c.Database, net.JoinHostPort(strings.ToLower(c.Host), c.Port))
-	s.calls = remote.NewCaller(remote.Options{Name: name, Timeout: c.Timeout, Log: c.Log, DropIdle: s.pool.Reset})
+	s.calls = remote.NewCaller(remote.Options{
+		Name: name, Timeout: c.Timeout, Log: c.Log, DropIdle: func() { s.pool.Load().Reset() },
+	})
+	ctx, stop := context.WithCancel(context.Background())
+	s.stopResizer = stop
+	if c.Params.Get("pool_max_conns") != "" {
+		s.fixedSize = int(config.MaxConns)
+	} else {
+		s.resizer.Go(func() { s.followLimit(ctx) })
+	}
 	return s, nil
 }
 
@@ -88,12 +122,15 @@ func (c Config) url() string {
 		mode = "prefer"
 	}
 	q := url.Values{
-		"sslmode":          {cmp.Or(c.SSLMode, os.Getenv("PGSSLMODE"), mode)},
-		"connect_timeout":  {fmt.Sprint(remote.ConnectTimeout.Seconds())},
-		"application_name": {"coordd"},
+		"sslmode":                 {cmp.Or(os.Getenv("PGSSLMODE"), mode)},
+		"pool_max_conns":          {fmt.Sprint(minConns)},
+		"pool_max_conn_idle_time": {"1m"},
+		"application_name":        {"coordd"},
 	}
-	if c.SSLRootCert != "" {
-		q.Set("sslrootcert", c.SSLRootCert)
+	for name := range c.Params {
+		if value := c.Params.Get(name); value != "" {
+			q.Set(name, value)
+		}
 	}
 	query := strings.ReplaceAll(q.Encode(), "+", "%20") // libpq does not read + as a space
 	u := url.URL{Scheme: "postgres", Host: net.JoinHostPort(c.Host, c.Port), Path: "/" + c.Database, RawQuery: query}

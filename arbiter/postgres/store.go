@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -37,7 +38,7 @@ const (
 		WHERE key = $1 AND version = $6::text::numeric AND nonce = coalesce($7, nonce)`
 
 	// beginSQL starts every transaction, so that it also holds behind a connection pooler.
-	beginSQL = `SELECT pg_is_in_recovery()::text,
+	beginSQL = `SELECT pg_is_in_recovery()::text, current_setting('transaction_read_only'),
 		set_config('synchronous_commit', 'on', true), set_config('statement_timeout', '5s', true)`
 	// lockTimeoutSQL extends beginSQL, so that one locked row does not delay the other calls of a batch.
 	lockTimeoutSQL = `, set_config('lock_timeout', '100ms', true)`
@@ -54,15 +55,20 @@ var (
 	errReadOnly = errs.Errorf(nil, "the database is read-only; check the server's disk space and settings")
 )
 
-// Store is an arbiter.Lister backed by one table, with up to 16 connections. Call Close when done.
+// Store is an arbiter.Lister backed by one table. Call Close when done.
 // A missing table is an error, not an empty store.
 type Store struct {
-	pool  *pgxpool.Pool
+	pool  atomic.Pointer[pgxpool.Pool]
 	login *remote.Credential[*pgconn.Config]
 	calls *remote.Caller
 	table string // quoted
 
 	reads, writes waitQueue // apart, so that reads still work if the server rejects writes
+
+	fixedSize   int           // of the pool; 0 if it follows the server's limit
+	used        chan struct{} // tells followLimit that a transaction has succeeded
+	resizer     sync.WaitGroup
+	stopResizer context.CancelFunc
 
 	poolerAt atomic.Pointer[time.Time] // when the server last rejected a login as a pooler does with tcpSettings
 }
@@ -71,8 +77,10 @@ var _ arbiter.Lister = (*Store)(nil)
 
 // Close waits for the calls in flight and closes the connections.
 func (s *Store) Close() {
+	s.stopResizer()
 	s.login.Close()
-	s.pool.Close()
+	s.resizer.Wait()
+	s.pool.Load().Close()
 	s.calls.Close()
 }
 
@@ -159,19 +167,19 @@ func (s *Store) transaction(statements ...*statement) remote.Request {
 }
 
 // sharedTransaction is like transaction, for statements on one key. If they must wait for a connection, they join
-// others from q. The pool would otherwise allow only maxConns calls per round trip.
+// others from q. The pool would otherwise allow only one call per connection and round trip.
 func (s *Store) sharedTransaction(q *waitQueue, key string, statements ...*statement) remote.Request {
 	return func(ctx context.Context) (remote.Outcome, error) {
 		waiting, stop := context.WithCancel(ctx)
 		defer stop()
 		c := &call{ctx: ctx, key: key, statements: statements, stopWaiting: stop, done: make(chan response, 1)}
 		q.add(c)
-		if conn, err := s.pool.Acquire(waiting); err != nil {
+		if conn, err := s.pool.Load().Acquire(waiting); err != nil {
 			if q.remove(c) {
 				return s.connectFailed(err)
 			}
 		} else if b := q.takeBatch(c); b != nil {
-			go b.run(func(ctx context.Context, all []*statement) response { return execute(ctx, conn, all) })
+			go b.run(func(ctx context.Context, all []*statement) response { return s.execute(ctx, conn, all) })
 		} else {
 			conn.Release()
 		}
@@ -192,7 +200,7 @@ func (s *Store) sharedTransaction(q *waitQueue, key string, statements ...*state
 }
 
 // execute runs one transaction, which starts with beginSQL, in one round trip. It then releases or closes conn.
-func execute(ctx context.Context, conn *pgxpool.Conn, statements []*statement) response {
+func (s *Store) execute(ctx context.Context, conn *pgxpool.Conn, statements []*statement) response {
 	var messages pgconn.Batch
 	binary := []int16{1}
 	for _, st := range statements {
@@ -209,6 +217,14 @@ func execute(ctx context.Context, conn *pgxpool.Conn, statements []*statement) r
 		r.err = arbiter.ErrNoStore
 	case err == nil:
 		r.results = results
+		if string(results[0].Rows[0][1]) == "on" {
+			// A session stays read-only after its database has recovered. Do not wait for a write to find out.
+			s.calls.Reconnect()
+		}
+		select {
+		case s.used <- struct{}{}:
+		default:
+		}
 	}
 	if r.outcome == remote.Lost || r.err == errStandby {
 		// The pool would wait for a clean close. After a failover, a new connection may find the primary.

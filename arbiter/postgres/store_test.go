@@ -31,7 +31,8 @@ func address(t *testing.T) string {
 func openAt(t *testing.T, address string, c Config) *Store {
 	t.Helper()
 	c.Host, c.Port, _ = net.SplitHostPort(address)
-	c.User, c.Database, c.SSLMode, c.Timeout = "test", "postgres", "disable", 20*time.Second
+	c.User, c.Database, c.Timeout = "test", "postgres", 20*time.Second
+	c.Params = url.Values{"sslmode": {"disable"}, "pool_max_conns": {fmt.Sprint(maxConns)}}
 	s, err := Open(c)
 	must(t, err)
 	t.Cleanup(s.Close)
@@ -57,7 +58,7 @@ func must(t *testing.T, err error) {
 
 func exec(t *testing.T, s *Store, sql string) {
 	t.Helper()
-	_, err := s.pool.Exec(t.Context(), fmt.Sprintf(sql, s.table))
+	_, err := s.pool.Load().Exec(t.Context(), fmt.Sprintf(sql, s.table))
 	must(t, err)
 }
 
@@ -110,25 +111,18 @@ func TestSettingsThatLoseWrites(t *testing.T) {
 	}
 }
 
-func TestCheckCountsConnections(t *testing.T) {
+func TestCheckCountsOtherProgramsConnections(t *testing.T) {
 	s := createLocal(t)
 	before := s.Settings(t.Context())[2]
-	for range maxConns - 1 {
-		conn, err := s.pool.Acquire(t.Context())
-		must(t, err)
-		defer conn.Release()
-	}
-	if after := s.Settings(t.Context())[2]; after == before || after.Severity == check.Warning {
-		t.Errorf("got %v and then %v, want a higher share without a warning", before, after)
-	}
-	if f := checkConnections("81"); f.Severity != check.Warning {
-		t.Errorf("got %v, want a warning", f)
+	newTenant(t).open(url.Values{"application_name": {"other"}})
+	if after := s.Settings(t.Context())[2]; after == before || after.Severity != check.OK {
+		t.Errorf("got %v and then %v, want fewer connections without a warning", before, after)
 	}
 }
 
 func TestServerDetectsASilentConnectionBeforeItsFirstQuery(t *testing.T) {
 	var idle string
-	must(t, openAt(t, address(t), Config{}).pool.QueryRow(t.Context(), "SHOW tcp_keepalives_idle").Scan(&idle))
+	must(t, openAt(t, address(t), Config{}).pool.Load().QueryRow(t.Context(), "SHOW tcp_keepalives_idle").Scan(&idle))
 	if idle != "2" {
 		t.Errorf("tcp_keepalives_idle is %s, want 2", idle)
 	}
@@ -253,7 +247,7 @@ func TestTimeoutSendsNoCancelRequest(t *testing.T) {
 	address, connections := fakeServer(t, 0)
 	s := openAt(t, address, Config{})
 	s.poolerAt.Store(new(time.Now()))
-	conn, err := s.pool.Acquire(t.Context())
+	conn, err := s.pool.Load().Acquire(t.Context())
 	must(t, err)
 	closed := conn.Conn().PgConn().CleanupDone()
 	conn.Release()

@@ -3,7 +3,6 @@ package postgres
 import (
 	"context"
 	"errors"
-	"strconv"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/check"
@@ -12,8 +11,7 @@ import (
 const (
 	keysSQL = `SELECT key FROM %s WHERE key > $1 ORDER BY key LIMIT 1000`
 	// settingsSQL fails unless the table exists and is readable.
-	settingsSQL = `SELECT relpersistence::text, current_setting('fsync'), (SELECT count(*) FROM %s WHERE false)::text,
-		((SELECT sum(numbackends) FROM pg_stat_database) * 100 / current_setting('max_connections')::int)::text
+	settingsSQL = `SELECT relpersistence::text, current_setting('fsync'), (SELECT count(*) FROM %s WHERE false)::text
 		FROM pg_class WHERE oid = $1::text::regclass`
 
 	codeNoTable  = "42P01"
@@ -69,14 +67,5 @@ func (s *Store) Settings(ctx context.Context) []check.Finding {
 	if string(row[1]) != "on" {
 		fsync = check.Warn("fsync", "off: a power failure loses acknowledged writes; turn it on")
 	}
-	return []check.Finding{table, fsync, checkConnections(string(row[3]))}
-}
-
-// checkConnections takes the percentage of the server's connections that are in use.
-func checkConnections(percent string) check.Finding {
-	const name = "connections"
-	if n, _ := strconv.Atoi(percent); n > 80 {
-		return check.Warn(name, "%d%% are in use, so a failover may find none; raise max_connections", n)
-	}
-	return check.Pass(name, "%s%% are in use", percent)
+	return []check.Finding{table, fsync, s.checkConnections(ctx)}
 }

@@ -34,6 +34,9 @@ const (
 	// dropInterval is the least time between two drops of the pool, so that a store that is merely
 	// slow is not flooded with handshakes. It lets the connections after a drop finish opening.
 	dropInterval = 2 * ConnectTimeout
+	// reconnectInterval replaces dropInterval for a store that fails promptly. It limits how long a
+	// refusal can outlive its cause.
+	reconnectInterval = ConnectTimeout
 	// minSilence is the shortest timeout that casts doubt on a connection.
 	minSilence = 100 * time.Millisecond
 )
@@ -58,8 +61,9 @@ type Options struct {
 	Timeout  time.Duration // limit per call, including retries; default: DefaultTimeout
 	Log      *slog.Logger  // default: discard
 	Clock    clock.Clock   // default: the system clock
-	// DropIdle closes the pooled connections without blocking. When one has failed, the others have
-	// often failed too, for example because a NAT forgot them. Each would cost a call to find out.
+	// DropIdle closes the pooled connections without blocking, and busy ones when their calls end.
+	// When one has failed, the others have often failed too, for example because a NAT forgot them.
+	// Each would cost a call to find out.
 	DropIdle func()
 }
 
@@ -70,12 +74,13 @@ type Caller struct {
 
 	mu      sync.Mutex // guards the fields below
 	health  arbiter.Health
-	dropped *clock.Instant // when DropIdle was last called
+	dropped map[time.Duration]clock.Instant // when DropIdle was last called, by the interval that applied
 }
 
 // NewCaller returns a Caller whose Options have the defaults filled in. Call Close when done.
 func NewCaller(o Options) *Caller {
 	c := &Caller{Options: o, health: arbiter.Health{Store: o.Name, Provider: o.Provider, Reachable: true}}
+	c.dropped = map[time.Duration]clock.Instant{}
 	c.Timeout = cmp.Or(o.Timeout, DefaultTimeout)
 	c.Log, c.flushLog = logqueue.Wrap(cmp.Or(o.Log, slog.New(slog.DiscardHandler)))
 	c.Clock = cmp.Or(o.Clock, clock.System())
@@ -151,14 +156,17 @@ func (c *Caller) try(ctx context.Context, request Request) (Outcome, error) {
 	begin := c.Clock.Now()
 	v, err := request(ctx)
 	took := c.Clock.Now().Sub(begin)
+	switch {
+	case v == Rejected, v == Lost && ctx.Err() == nil:
+		c.Reconnect()
+	case v == Lost && ctx.Err() == context.DeadlineExceeded && took >= minSilence && c.mayDrop(dropInterval):
+		c.DropIdle()
+	}
 	if v == Succeeded || v == Rejected {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		c.health.RoundTrip = took
 		return v, err
-	}
-	if v == Lost && (ctx.Err() == nil || ctx.Err() == context.DeadlineExceeded && took >= minSilence) && c.mayDrop() {
-		c.DropIdle()
 	}
 	if e, ok := errors.AsType[*CredentialError](err); ok {
 		err = e // the store is not to blame
@@ -169,13 +177,21 @@ func (c *Caller) try(ctx context.Context, request Request) (Outcome, error) {
 	return v, err
 }
 
-func (c *Caller) mayDrop() bool {
+// Reconnect replaces the connections, at most once per reconnectInterval. A refusal can stick to a
+// connection: a session keeps its settings, and a DNS change does not move it to the new server.
+func (c *Caller) Reconnect() {
+	if c.mayDrop(reconnectInterval) {
+		c.DropIdle()
+	}
+}
+
+func (c *Caller) mayDrop(interval time.Duration) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := c.Clock.Now()
-	if c.dropped != nil && now.Sub(*c.dropped) < dropInterval {
+	if last, ok := c.dropped[interval]; ok && now.Sub(last) < interval {
 		return false
 	}
-	c.dropped = &now
+	c.dropped[interval] = now
 	return true
 }

@@ -31,6 +31,7 @@ func TestPoolIsDroppedRarely(t *testing.T) {
 		drops   int
 	}{
 		"every call times out":          {time.Second, Lost, 6},
+		"every call is rejected":        {time.Second, Rejected, 12},
 		"callers have almost no time":   {minSilence / 2, Lost, 0},
 		"calls wait for new connection": {time.Second, Retryable, 0},
 	} {

@@ -39,6 +39,28 @@ func Transport(base *http.Transport) *http.Transport {
 	return t
 }
 
+// Pool is an HTTP transport whose connections can all be replaced. It is safe for concurrent use.
+type Pool struct {
+	current atomic.Pointer[http.Transport]
+}
+
+// NewPool returns a pool with the settings of Transport(base).
+func NewPool(base *http.Transport) *Pool {
+	p := new(Pool)
+	p.current.Store(Transport(base))
+	return p
+}
+
+// RoundTrip implements http.RoundTripper.
+func (p *Pool) RoundTrip(r *http.Request) (*http.Response, error) {
+	return p.current.Load().RoundTrip(r)
+}
+
+// CloseIdleConnections also keeps the busy connections from being reused, unlike that of http.Transport.
+func (p *Pool) CloseIdleConnections() {
+	p.current.Swap(p.current.Load().Clone()).CloseIdleConnections()
+}
+
 // Client returns a client that follows no redirect, which would send a signed request elsewhere.
 func Client(rt http.RoundTripper) *http.Client {
 	return &http.Client{

@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// A slow call lowers the limit on calls in progress to minCalls, which is half of the connections to a
+	// A slow call lowers the limit on calls in progress to minCalls, which is half of the connections to a large
 	// PostgreSQL store. The limit then grows by one in each growthStep, up to maxCalls.
 	maxCalls, minCalls = 64, 8
 	growthStep         = time.Second / 4

@@ -42,7 +42,7 @@ func TestArbiterURLsComeFromFlagsOrTheEnvironment(t *testing.T) {
 
 func TestEachKindOfStoreHasAName(t *testing.T) {
 	got, _ := listStores(t, "--arbiter", "azblob://acme/coordd?site=azure&key_file=/k", "--arbiter",
-		"postgresql://u@DB.example.com/d?table=s.t")
+		"postgresql://u@DB.example.com/d?table=s.t&channel_binding=require&connect_timeout=10")
 	if want := "Azure Blob container coordd in acme [azure]\n" +
 		"PostgreSQL table s.t in d at db.example.com:5432 []\n"; got != want {
 		t.Errorf("got %q, want %q", got, want)

@@ -34,7 +34,7 @@ type Store interface {
 var storeParameters = map[string][]string{
 	"dynamodb": {"region", "endpoint", "profile", "site"},
 	"azblob":   {"endpoint", "key_file", "site"},
-	"postgres": {"sslmode", "sslrootcert", "password_file", "table", "site"},
+	"postgres": append([]string{"password_file", "table", "site"}, postgres.Parameters()...),
 }
 
 // urlSecret matches a password or a shared access signature in a URL. It does not rely on URL
@@ -78,9 +78,13 @@ func openURL(ctx context.Context, raw string, timeout time.Duration, log *slog.L
 			Timeout: timeout, Log: log,
 		})
 	case "postgres":
+		params := url.Values{}
+		for _, name := range postgres.Parameters() {
+			params[name] = q[name]
+		}
 		store, err = postgres.Open(postgres.Config{
 			Host: u.Hostname(), Port: u.Port(), Database: path, User: u.User.Username(), Table: q.Get("table"),
-			SSLMode: q.Get("sslmode"), SSLRootCert: q.Get("sslrootcert"), PasswordFile: q.Get("password_file"),
+			Params: params, PasswordFile: q.Get("password_file"),
 			Timeout: timeout, Log: log,
 		})
 	}
