@@ -158,7 +158,8 @@ func (s *Store) beforeConnect(ctx context.Context, c *pgx.ConnConfig) error {
 		return err
 	}
 	login = login.Copy()
-	c.Password, c.TLSConfig, c.Fallbacks = login.Password, login.TLSConfig, login.Fallbacks
+	login.RuntimeParams, login.ConnectTimeout = c.RuntimeParams, c.ConnectTimeout
+	c.Config = *login // as a whole, because the client certificate is in an unexported field
 	c.LookupFunc = hostaddr.Lookup
 	if at := s.poolerAt.Load(); at == nil || time.Since(*at) > poolerPeriod {
 		maps.Copy(c.RuntimeParams, tcpSettings)

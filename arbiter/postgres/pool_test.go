@@ -3,6 +3,7 @@ package postgres
 import (
 	"context"
 	"crypto/rand"
+	"crypto/tls"
 	"fmt"
 	"net"
 	"net/url"
@@ -12,6 +13,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter/check"
+	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/internal/testing/remotetest"
 )
 
@@ -138,4 +140,33 @@ func TestParameters(t *testing.T) {
 			t.Errorf("%s: got %v, want an error that names the parameter", query, err)
 		}
 	}
+}
+
+func TestClientCertificateIsSent(t *testing.T) {
+	dir := t.TempDir()
+	_, err := pki.CreateCA(dir, time.Hour)
+	must(t, err)
+	files, err := pki.Member(dir, "both", time.Hour, "127.0.0.1")
+	must(t, err)
+	cert, err := tls.LoadX509KeyPair(files.Cert, files.Key)
+	must(t, err)
+	listener, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{
+		Certificates: []tls.Certificate{cert}, ClientAuth: tls.RequireAnyClientCert, NextProtos: []string{"postgresql"},
+	})
+	must(t, err)
+	host, port, _ := net.SplitHostPort(listener.Addr().String())
+	s, err := Open(Config{Host: host, Port: port, Database: "d", Params: url.Values{
+		"sslmode": {"verify-full"}, "sslnegotiation": {"direct"},
+		"sslrootcert": {files.CA}, "sslcert": {files.Cert}, "sslkey": {files.Key},
+	}})
+	must(t, err)
+	t.Cleanup(s.Close)
+	go func() {
+		defer listener.Close()
+		_, _ = s.Load(t.Context(), "k")
+	}()
+	conn, err := listener.Accept()
+	must(t, err)
+	defer conn.Close()
+	must(t, conn.(*tls.Conn).Handshake())
 }
