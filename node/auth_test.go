@@ -688,3 +688,15 @@ func TestCallersAreRejectedBeforeTheirRequestIsRead(t *testing.T) {
 		}
 	}
 }
+
+func TestLargeTokenWorksOrTheErrorNamesTheLimit(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 1, ` [{subjects: ["k8s:job"], names: ["*"], verbs: [acquire]}]`)
+	for size, want := range map[int]string{11_000: "<nil>", 13_000: "limit of 16 KiB", 100_000: "limit of 16 KiB"} {
+		token := s.issuer.Token("job", time.Hour, map[string]any{"groups": strings.Repeat("g", size)})
+		creds := must(transport.LoadTokenTLS(s.write(fmt.Sprint(size), token), filepath.Join(s.dir, "ca.pem")))
+		if _, err := s.dial(creds, s.nodes[0]).TryAcquire(timeout(t), "a"); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%d bytes: got %v, want %q", len(token), err, want)
+		}
+	}
+}

@@ -10,6 +10,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 const (
@@ -75,6 +77,8 @@ type bearerToken struct {
 func (b *bearerToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
 	const key, scheme = "authorization", "Bearer "
 	token, err := b.token()
+	// gRPC would fail on a huge header without naming the token. One byte too many lets the member do so.
+	token = token[:min(len(token), wire.MaxToken+1)]
 	headers := b.headers.Load()
 	if headers == nil || (*headers)[key][len(scheme):] != token {
 		headers = &map[string]string{key: scheme + token}

@@ -40,7 +40,6 @@ const (
 	fetchTimeout    = 2*hostaddr.LookupTimeout + stepTimeout // a fetch makes two requests
 	keyWait         = 750 * time.Millisecond                 // less than a client waits for one member
 	maxKeySet       = 1 << 20                                // bytes
-	maxToken        = 12 << 10                               // bytes
 )
 
 var algorithms = []jose.SignatureAlgorithm{
@@ -263,6 +262,11 @@ func (i *issuer) keysFor(ctx context.Context, id string) (*keySet, error) {
 
 // verify returns the claims and issuer of a valid token. Errors never quote the token.
 func (v *version) verify(ctx context.Context, raw string) (claims, *issuer, error) {
+	if len(raw) > wire.MaxToken {
+		return claims{}, nil, unauthenticated(
+			"the token exceeds the limit of %d KiB; have its issuer omit large claims, such as groups",
+			wire.MaxToken>>10)
+	}
 	hash := hashToken(raw)
 	for _, i := range v.issuers {
 		if keys := i.state.Load().keys; keys != nil {
@@ -272,7 +276,7 @@ func (v *version) verify(ctx context.Context, raw string) (claims, *issuer, erro
 		}
 	}
 	var unverified jwt.Claims
-	token, err := jwt.ParseSigned(raw[:min(len(raw), maxToken)], algorithms)
+	token, err := jwt.ParseSigned(raw, algorithms)
 	if err != nil || token.UnsafeClaimsWithoutVerification(&unverified) != nil {
 		return claims{}, nil, unauthenticated("the token is not a JWT signed with a public-key algorithm")
 	}

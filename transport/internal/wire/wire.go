@@ -50,7 +50,8 @@ const (
 	FullMessage  = 256 << 10
 	MaxRequest   = 1 << 20
 	MaxResponse  = 4 << 20
-	MaxHeaders   = 16 << 10
+	MaxToken     = 16 << 10 // an OIDC token
+	MaxHeaders   = MaxToken + 4<<10
 	StreamWindow = 1 << 20 // HTTP/2 flow control
 	ConnWindow   = 4 << 20
 
