@@ -88,7 +88,7 @@ func (a *authorityDriver) survey(action authority.Survey) error {
 	})
 	root, _ := a.root()
 	self, began, log := a.local.identity().ServerID(), a.clock.Now(), a.log.With("epoch", action.Epoch)
-	log.Info("surveying the voters' logs to end the grace period early", "voters", len(action.Voters),
+	log.Debug("surveying the voters' logs to end the grace period early", "voters", len(action.Voters),
 		"needed", survey.Needed(len(action.Voters)))
 	found, err := surveyor.Collect(ctx, surveyor.Config{
 		Cluster: root.Cluster, Self: self, Voters: action.Voters, Timeout: 2 * a.lease(), Clock: a.clock,
@@ -105,7 +105,7 @@ func (a *authorityDriver) survey(action authority.Survey) error {
 	switch {
 	case err == nil:
 		outcome = "completed"
-		log.Info("survey completed", "leases", len(found.Leases), "term", found.Last.Term, "index", found.Last.Index,
+		log.Debug("survey completed", "leases", len(found.Leases), "term", found.Last.Term, "index", found.Last.Index,
 			"took", a.clock.Now().Sub(began))
 	case errors.Is(context.Cause(ctx), errGraceEnded):
 		outcome, err = "canceled", errGraceEnded
@@ -224,7 +224,7 @@ func (a *authorityDriver) fallbackConfig(root authority.Root) fallback.Config {
 // entries so that heartbeats are not delayed (V9).
 func (a *authorityDriver) importLeases(r *leaderTerm, action authority.Import) error {
 	root, _ := a.root()
-	a.setState(fmt.Sprintf("importing leases from the arbiter for epoch %d", action.Epoch))
+	a.storeState(fmt.Sprintf("importing leases from the arbiter for epoch %d", action.Epoch))
 	ctx, cancel := context.WithCancelCause(r.ctx)
 	defer cancel(nil)
 	a.loops.Go(func() { // an abandoned import must leave the arbiter to the renewals

@@ -57,7 +57,7 @@ func (mgr *lessorManager) activate(ctx context.Context, le *lessor.Lessor) {
 		mgr.storeState(stateServing)
 	}
 	mgr.mu.Unlock()
-	if !ended { // log outside the lock, because logging can be slow
+	if !ended && le.Term() != 0 { // fallback mode has its own line
 		mgr.log.Info("serving", "term", le.Term())
 	}
 }

@@ -76,7 +76,7 @@ func (mgr *lessorManager) runTerm(g *group, term uint64) {
 
 // serve starts serving in a term. Its goroutines stop when ctx ends.
 func (mgr *lessorManager) serve(ctx context.Context, g *group, term uint64, running *sync.WaitGroup) error {
-	mgr.setState("leading, not serving yet: applying entries from earlier terms")
+	mgr.storeState("leading, not serving yet: applying entries from earlier terms")
 	if err := g.Barrier(ctx); err != nil {
 		return fmt.Errorf("barrier: %w", err)
 	}

@@ -224,11 +224,13 @@ func (ms *membership) transferLeadership(ctx context.Context, g *group, to strin
 // latency, versions and liveness. On the leader it also promotes members that have caught up.
 func (ms *membership) run() {
 	caughtUp := map[raft.ServerID]uint64{} // commit index at each non-voter's previous probe
+	changes := memberLog{log: ms.log}
 	for ms.ctx.Err() == nil {
 		began, pause := ms.clock.Now(), ms.cfg.ElectionTimeout
 		if g := ms.local.raftGroup(); g != nil {
 			commit := g.Raft.CommitIndex()
 			ms.prober.probeMembers(g)
+			changes.update(g, ms.dir)
 			ms.timeOfDay.refresh()
 			ms.prober.persistMembers(g)
 			ms.negotiateLevel(g)

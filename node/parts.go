@@ -38,6 +38,7 @@ type parts struct {
 	prober       *prober
 	links        *linkChecker
 	joiner       *joiner
+	joinReports  *joinReports
 	members      *membership
 	levels       *levelNegotiator
 	reporter     *reporter
@@ -127,6 +128,7 @@ func (p *parts) connect(e *env) {
 	*p.joiner = joiner{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
 	}
+	p.joinReports = &joinReports{env: e, local: p.local, driver: p.driver, received: map[string]joinReport{}}
 	*p.levels = levelNegotiator{env: e, dir: p.dir, local: p.local, driver: p.driver}
 	*p.members = membership{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, prober: p.prober,
@@ -135,7 +137,7 @@ func (p *parts) connect(e *env) {
 	}
 	*p.reporter = reporter{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, lessors: p.lessors,
-		backend: p.backend, runs: p.runs, prober: p.prober, timeOfDay: p.timeOfDay,
+		backend: p.backend, runs: p.runs, prober: p.prober, timeOfDay: p.timeOfDay, joins: p.joinReports,
 		router: p.router, syncer: p.syncer, domains: p.domains, health: p.health, authorizer: p.authorizer,
 	}
 	*p.health = healthChecker{
@@ -177,7 +179,7 @@ func (p *parts) connect(e *env) {
 		*p.driver = authorityDriver{
 			env: e, dir: p.dir, local: p.local, removed: p.removed, joiner: p.joiner, levels: p.levels,
 			otherLoops: []func(){
-				p.joiner.joinRootGroup, p.floors.copyLoop, p.floors.saveLoop,
+				p.joiner.joinRootGroup, p.joinReports.run, p.floors.copyLoop, p.floors.saveLoop,
 				p.floors.afterCatchUp(p.lessors.serveFallback),
 			},
 		}

@@ -38,6 +38,7 @@ type reporter struct {
 	removed    *removedSet
 	timeOfDay  *clusterClock
 	prober     *prober
+	joins      *joinReports
 	lessors    *lessorManager
 	backend    *localBackend
 	router     *router
@@ -76,7 +77,7 @@ func (rp *reporter) memberAddresses() (all, standbys []string) {
 	return slices.DeleteFunc(slices.Compact(addrs), func(a string) bool { return a == "" }), standbys
 }
 
-// leaderStatusTimeout limits how long a verdict waits for the leader's status.
+// leaderStatusTimeout limits how long a verdict waits for another member's status.
 const leaderStatusTimeout = 2 * time.Second
 
 // sharedStatus builds one status for concurrent callers, because that visits every lease. It is read-only.
@@ -134,6 +135,7 @@ func (rp *reporter) status() Status {
 	s.State = s.role()
 	s.Members = rp.withExcluded(s.Members)
 	rp.markDuplicates(s.Members)
+	s.Unjoined = rp.joins.unjoined(s.Members)
 	return s
 }
 
@@ -295,7 +297,10 @@ func (rp *reporter) handleStatus(ctx context.Context, req *coorddv1.StatusReques
 	}
 	resp := &coorddv1.StatusResponse{Cluster: rp.sharedStatus().proto()}
 	if req.GetVerdict() {
-		resp.Cluster = rp.servingView(ctx, resp.Cluster)
+		if own := resp.Cluster; !own.Serving && own.Leader != own.Node {
+			view, _, _ := rp.building.Do("serving", func() (any, error) { return rp.servingView(own), nil })
+			resp.Cluster = view.(*coorddv1.ClusterStatus)
+		}
 		resp.Verdict = health.Assess(resp.Cluster)
 	}
 	if req.GetName() == "" {
@@ -313,22 +318,41 @@ func (rp *reporter) handleStatus(ctx context.Context, req *coorddv1.StatusReques
 	return resp, nil
 }
 
-// servingView returns the leader's status if this node follows one that responds, and otherwise own.
-func (rp *reporter) servingView(ctx context.Context, own *coorddv1.ClusterStatus) *coorddv1.ClusterStatus {
-	if own.Serving || own.LeaderAddress == "" || own.Leader == own.Node {
-		return own
-	}
-	conn, err := rp.dir.Forward(own.LeaderAddress)
-	if err != nil {
-		return own
-	}
-	ctx, cancel := context.WithTimeout(ctx, leaderStatusTimeout)
+// servingView returns the status of this node's leader. A node without one asks every member, because the others
+// may serve without it. If that fails, it returns this node's status.
+func (rp *reporter) servingView(own *coorddv1.ClusterStatus) *coorddv1.ClusterStatus {
+	ctx, cancel := context.WithTimeout(rp.ctx, leaderStatusTimeout)
 	defer cancel()
-	resp, err := conn.Status(ctx, "")
-	if err != nil {
-		return own // the verdict then says that the leader does not respond
+	asked := slices.DeleteFunc(slices.Clone(own.Members), func(m *coorddv1.Member) bool {
+		return m.Name == own.Node || own.Leader != "" && !m.Leader
+	})
+	views := make(chan *coorddv1.ClusterStatus, len(asked))
+	for _, m := range asked {
+		go func() {
+			var resp *coorddv1.StatusResponse
+			if conn, err := rp.dir.Forward(m.Address); err == nil {
+				resp, _ = conn.Status(ctx, "")
+			}
+			views <- resp.GetCluster()
+		}()
 	}
-	return resp.GetCluster()
+	for range asked {
+		view := <-views
+		self := slices.IndexFunc(view.GetMembers(), func(m *coorddv1.Member) bool { return m.Name == own.Node })
+		switch {
+		case view == nil || view.Cluster != own.Cluster:
+		case own.Leader != "":
+			return view
+		case view.Serving && self >= 0:
+			view.Members[self].CatchingUp = true // the cluster is not healthy, even if the leader has not noticed yet
+			return view
+		}
+	}
+	current := rp.sharedStatus().proto() // a failover may have ended meanwhile
+	for _, m := range current.Members {
+		m.Reachable = m.Reachable && m.Name != own.Leader
+	}
+	return current
 }
 
 // domainStatus lists the domains that the members report, and any others in the lease table or

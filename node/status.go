@@ -37,6 +37,7 @@ type Status struct {
 	Waiters           int // queued on this node
 	ElectionTimeout   time.Duration
 	Members           []Member
+	Unjoined          []Member          // nodes that reach the arbiter but cannot join; only the leader knows them
 	Domains           []Domain          // sorted by name
 	FullestQuota      leases.QuotaUse   // the one closest to its limit; zero if none is in use
 	OtherFullQuotas   []leases.QuotaUse // up to 15 further ones that are almost full, fullest first
@@ -127,6 +128,10 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			PolicyRules: m.security.GetPolicyRules(), ClockOffsetMs: m.ClockOffset.Milliseconds(),
 			CertificateRefused: m.security.GetCertificateRefused(), Settings: m.settings, DataDirError: m.DataDirError,
 		})
+	}
+	for _, m := range s.Unjoined {
+		p.Unjoined = append(p.Unjoined,
+			&coorddv1.Member{Name: m.Name, Address: m.Address, Site: m.Site, Note: m.Note, Excluded: true})
 	}
 	for _, d := range s.Domains {
 		p.Domains = append(p.Domains,

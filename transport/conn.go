@@ -222,6 +222,26 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 	return nil, err
 }
 
+// ClusterStatus is like Status without a name. If it finds no serving node, it lets a member look for one. That
+// member may have been left out by the others, whose addresses the caller may be unable to reach.
+func (c *Conn) ClusterStatus(ctx context.Context) (*coorddv1.ClusterStatus, error) {
+	resp, err := c.Status(ctx, "")
+	view := resp.GetCluster()
+	if err != nil || view.GetServing() || view.GetLeader() == view.GetNode() {
+		return view, err
+	}
+	s := c.newSearch("")
+	s.timeout = lastTryTimeout
+	_, _ = c.walk(ctx, s, func(ctx context.Context, l *link, _ *search) error {
+		r, err := coorddv1.NewCoorddClient(l.cc).Status(ctx, &coorddv1.StatusRequest{Verdict: true})
+		if err == nil && r.GetCluster().GetCluster() == view.GetCluster() {
+			view = r.GetCluster()
+		}
+		return err
+	})
+	return view, nil
+}
+
 func (c *Conn) nodeStatus(ctx context.Context, l *link, name string) (*coorddv1.StatusResponse, error) {
 	r, err := coorddv1.NewCoorddClient(l.cc).Status(ctx, &coorddv1.StatusRequest{Name: name})
 	if err != nil {

@@ -11,6 +11,7 @@ import (
 	"os"
 	"slices"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"google.golang.org/grpc"
@@ -191,6 +192,8 @@ func (l *link) connectError(ctx context.Context, err error) error {
 	switch failed := l.lastErr.Load(); {
 	case failed != nil && errors.Is(*failed, mux.ErrTLS):
 		return errs.Errorf(errors.Join(leases.ErrUnavailable, *failed), "%v", *failed)
+	case failed != nil && errors.Is(*failed, syscall.ECONNREFUSED):
+		return errs.Errorf(errors.Join(leases.ErrUnavailable, syscall.ECONNREFUSED), "%v", withoutAddresses(*failed))
 	case failed != nil:
 		return errs.Errorf(leases.ErrUnavailable, "%v", withoutAddresses(*failed))
 	case contextDone(ctx):

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"google.golang.org/grpc/connectivity"
@@ -234,11 +235,18 @@ func isAccessError(err error) bool {
 	return errors.Is(err, leases.ErrDenied) || errors.Is(err, leases.ErrUnauthenticated)
 }
 
+// ErrNoServer means that every address refused the connection. It matches leases.ErrUnavailable.
+var ErrNoServer = errs.Errorf(leases.ErrUnavailable, "no server is listening")
+
 // searchError returns the error of a failed search; see DialConfig.FailOnMismatch.
 func (c *Conn) searchError(s *search) error {
 	transient := func(f failure) bool { return !errs.IsAny(f.err, mux.ErrTLS, leases.ErrWrongCluster) }
 	if c.cfg.FailOnMismatch && !c.reached.Load() && len(s.queue) == 0 && !slices.ContainsFunc(s.failures, transient) {
 		return errs.Errorf(leases.ErrInvalid, "%v", s.err())
+	}
+	mayRun := func(f failure) bool { return !errors.Is(f.err, syscall.ECONNREFUSED) }
+	if len(s.failures) > 0 && len(s.queue) == 0 && !slices.ContainsFunc(s.failures, mayRun) {
+		return errs.Errorf(ErrNoServer, "%v", s.err())
 	}
 	return s.err()
 }

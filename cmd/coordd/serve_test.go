@@ -198,7 +198,7 @@ func TestPublicPlaintextNeedsInsecure(t *testing.T) {
 func TestStatusWithoutCluster(t *testing.T) {
 	addr := ports.Loopback(freePorts(t, 1))
 	startTime := time.Now()
-	got := inProcess(t, "status", "--addr", addr, "--timeout", "500ms")
+	got := inProcess(t, "status", "--addr", addr)
 	if got.code != cli.ExitUnavailable || !strings.Contains(got.stderr, addr) ||
 		strings.Contains(got.stderr, "context deadline") || strings.Count(got.stderr, "\n") != 1 {
 		t.Errorf("got %+v, want code %d and one line that names %s", got, cli.ExitUnavailable, addr)
@@ -207,7 +207,10 @@ func TestStatusWithoutCluster(t *testing.T) {
 		t.Errorf("got %q, want the verdict", got.stdout)
 	}
 	if took := time.Since(startTime); took > 5*time.Second {
-		t.Errorf("took %v, want about the --timeout", took)
+		t.Errorf("took %v, want about a second", took)
+	}
+	if got := inProcess(t, "status", "--addr", addr, "--timeout", "2s"); !strings.Contains(got.stderr, "after 2s") {
+		t.Errorf("got %+v, want retries until the --timeout", got)
 	}
 }
 

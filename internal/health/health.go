@@ -94,8 +94,17 @@ func Assess(c *coorddv1.ClusterStatus) *coorddv1.Verdict {
 func (v view) verdict() *coorddv1.Verdict {
 	var problems []*coorddv1.Problem
 	add := func(cause, next string) { problems = append(problems, &coorddv1.Problem{Cause: cause, NextStep: next}) }
+	a, orRemove := v.Authority, ""
+	if v.granting && (a == nil || v.mode() == authority.Raft && !v.arbiterFailing()) { // otherwise a removal fails
+		orRemove = "; if one is permanently lost, run coordd remove NAME"
+	}
+	headline, lost := v.lostSites()
 	if !v.granting {
-		add(v.outage())
+		cause, next := v.outage()
+		add(headline+cause, next)
+	} else if headline != "" {
+		add(headline+subject(v.grantingSites(), "grants", "grant")+" leases",
+			"bring back "+strings.Join(lost.members, ", ")+" or repair the network"+orRemove)
 	}
 	for _, m := range v.members {
 		if len(m.Duplicates) > 0 {
@@ -107,23 +116,28 @@ func (v view) verdict() *coorddv1.Verdict {
 				"renew the certificate with coordd cert member, or stop a revoked member and run coordd remove NAME")
 		}
 	}
-	a := v.Authority
+	if len(v.Unjoined) > 0 {
+		var names []string
+		for _, m := range v.Unjoined {
+			names = append(names, m.Name)
+		}
+		add(subject(names, "reaches", "reach")+" the arbiter but cannot join the cluster",
+			"check the network, DNS and certificates between the members, in both directions")
+	}
 	if a != nil && v.granting {
 		if v.arbiterFailing() {
 			add(v.arbiterProblem())
 		} else if names := v.names(func(m member) bool { return m.Reachable && m.NoArbiter }); names != "" {
 			add(names+" cannot use the arbiter", checkArbiter)
 		}
-		problems = append(problems, v.storeProblems()...)
+		problems = append(problems, v.storeProblems(lost)...)
 	}
 	if a.GetRunsPaused() {
 		add("a recovery may have lost run records, so all runs and restores are paused",
 			"stop any retries of completed keys, then run coordd runs resume")
 	}
-	silent := func(m member) bool { return !m.Reachable && !m.partitioned && m.TlsError == "" }
-	orRemove := ""
-	if v.granting && (a == nil || v.mode() == authority.Raft && !v.arbiterFailing()) { // otherwise a removal fails
-		orRemove = "; if one is permanently lost, run coordd remove NAME"
+	silent := func(m member) bool {
+		return !m.Reachable && !m.partitioned && m.TlsError == "" && !slices.Contains(lost.members, m.Name)
 	}
 	if names := v.names(silent); names != "" {
 		add("cannot reach "+names, "restart each member or repair the network"+orRemove)
@@ -162,6 +176,46 @@ func (v view) verdict() *coorddv1.Verdict {
 		return &coorddv1.Verdict{Health: Healthy, Problems: problems}
 	}
 	return &coorddv1.Verdict{Health: Degraded, Problems: problems}
+}
+
+// lostSites finds the sites where no member responds, while another member does. It returns the start of a headline
+// that names them, or "", and what is at those sites. A failed TLS handshake is a response.
+func (v view) lostSites() (headline string, lost failure) {
+	var sites []string
+	for _, m := range v.members {
+		if m.Site == "" || slices.Contains(lost.members, m.Name) {
+			continue
+		}
+		at, _ := v.lossOf(m.Site)
+		if !slices.ContainsFunc(v.members, func(o member) bool {
+			return slices.Contains(at.members, o.Name) && (o.Reachable || o.TlsError != "")
+		}) {
+			sites = append(sites, m.Site)
+			lost = failure{append(lost.members, at.members...), append(lost.stores, at.stores...)}
+		}
+	}
+	if len(sites) == 0 || len(lost.members) == len(v.members) {
+		return "", failure{}
+	}
+	return subject(sites, "is", "are") + " unreachable; ", lost
+}
+
+// grantingSites returns the site of each member through which leases are granted, or its name if it has no site.
+func (v view) grantingSites() (sites []string) {
+	for _, m := range v.members {
+		if m.Reachable && (!m.NoArbiter || v.mode() != authority.Fallback) {
+			sites = append(sites, cmp.Or(m.Site, m.Name))
+		}
+	}
+	return sites
+}
+
+// subject lists the distinct names, followed by the verb that agrees with them.
+func subject(names []string, singular, plural string) string {
+	if names = slices.Compact(slices.Sorted(slices.Values(names))); len(names) == 1 {
+		return names[0] + " " + singular
+	}
+	return strings.Join(names, ", ") + " " + plural
 }
 
 // blocksSync reports whether m is not synced and needs the unreachable member o for that. A member syncs
@@ -264,11 +318,17 @@ func (v view) arbiterProblem() (cause, next string) {
 }
 
 // storeProblems lists the stores that have failed for members, with the first such member's error.
-func (v view) storeProblems() (problems []*coorddv1.Problem) {
+// It omits those that were lost with their site.
+func (v view) storeProblems(lost failure) (problems []*coorddv1.Problem) {
 	if v.arbiterFailing() {
 		return nil
 	}
 	var seen []string
+	for _, s := range lost.stores {
+		if !s.Reachable {
+			seen = append(seen, s.Store)
+		}
+	}
 	add := func(store, reason, next string) {
 		if slices.Contains(seen, store) {
 			return

@@ -232,6 +232,32 @@ func TestStoreProblems(t *testing.T) {
 	}
 }
 
+func TestHeadlineNamesLostSites(t *testing.T) {
+	const awsLost, headline = "aws! aws! azure azure", "aws is unreachable; azure grants leases"
+	leaderless, revoked := cluster(awsLost, ""), cluster("a b c!", "")
+	leaderless.Cluster, leaderless.Node, leaderless.Leader, leaderless.Serving = "id", "n3", "", false
+	revoked.Members[2].TlsError = "revoked"
+	for _, c := range []struct {
+		status *coorddv1.ClusterStatus
+		want   string
+	}{
+		{cluster(awsLost, "table! blob pg"), headline},
+		{cluster(awsLost, "table blob pg!"), headline + "|n1 cannot use a store of the arbiter (pg): no response"},
+		{cluster("a a! b c! d!", threeStores), "c, d are unreachable; a, b grant leases|cannot reach n2"},
+		{cluster("- - -!", ""), "cannot reach n3"},
+		{revoked, "cannot connect to n3: revoked"},
+		{leaderless, "aws is unreachable; no leader, 2 of 4 voters reachable, 3 needed (member n3: none)"},
+	} {
+		var causes []string
+		for _, p := range Assess(c.status).Problems {
+			causes = append(causes, p.Cause)
+		}
+		if got := strings.Join(causes, "|"); got != c.want {
+			t.Errorf("got %q, want %q", got, c.want)
+		}
+	}
+}
+
 func TestTLSFailureIsNoPartition(t *testing.T) {
 	c := cluster(twoClouds, threeStores)
 	m := c.Members[3]

@@ -311,7 +311,8 @@ func (m *Mux) toRaft(ctx context.Context, raw, conn net.Conn) {
 		return
 	}
 	if err := m.cfg.AcceptRaft(hello); err != nil {
-		m.log.Warn("raft connection rejected", "remote", raw.RemoteAddr(), "from", hello.From,
+		// This is routine while members change groups, and the caller logs the response.
+		m.log.Debug("raft connection rejected", "remote", raw.RemoteAddr(), "from", hello.From,
 			"to", hello.To, "err", err)
 		writeResponse(conn, err)
 		m.reject(raw)

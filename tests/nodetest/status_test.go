@@ -1,10 +1,15 @@
 package nodetest
 
 import (
+	"log/slog"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/health"
+	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
+	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/vclock/peers"
 )
 
@@ -56,4 +61,69 @@ func (c *Cluster) unsyncedAt(i int) string {
 		}
 	}
 	return strings.Join(names, " ")
+}
+
+func (c *Cluster) wantDegraded(addr, headline string) {
+	c.t.Helper()
+	if v := c.verdictAt(addr); v.Health != health.Degraded || !strings.HasPrefix(v.Problems[0].Cause, headline) {
+		c.t.Fatalf("got %v, want DEGRADED with %q", v, headline)
+	}
+}
+
+func TestNodesThatCannotJoinAreReportedUntilTheyStopOrJoin(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		cfg := ThreeClouds()
+		cfg.Nodes, cfg.Spare = 2, 2
+		c := New(t, cfg)
+		c.PartitionSite("b")
+		c.Start(2)
+		c.Start(3)
+		time.Sleep(15 * time.Second)
+		for range 60 {
+			c.wantDegraded(c.Addr(0), "n3, n4 reach the arbiter but cannot join")
+			time.Sleep(time.Second)
+		}
+		c.Crash(3)
+		time.Sleep(30 * time.Second)
+		c.wantDegraded(c.Addr(0), "n3 reaches the arbiter but cannot join")
+		c.HealAll()
+		c.WaitVoters()
+		if got := c.Node(c.Leader()).Status().Unjoined; len(got) > 0 {
+			t.Errorf("after n3 has joined: got %+v", got)
+		}
+	})
+}
+
+func TestMemberThatAcceptsNoPeersReportsTheServingView(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := New(t, TwoSites())
+		silent := (c.Leader() + 1) % c.Size()
+		c.blockInbound(c.Net.Filter, silent)
+		time.Sleep(15 * time.Second)
+		c.wantDegraded(c.Addr(silent), "network partition: the arbiter shows "+c.Host(silent))
+	})
+}
+
+func TestSiteLossInStatusAndLog(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		cfg, logs := ThreeClouds(), map[string]*syncbuf.Buffer{}
+		cfg.Configure = func(n *node.Config) {
+			logs[n.Name] = new(syncbuf.Buffer)
+			n.Log = slog.New(slog.NewTextHandler(logs[n.Name], nil))
+		}
+		c := New(t, cfg)
+		time.Sleep(10 * time.Second)
+		lost, other := c.LeaderSite()
+		survivor := c.NodesAt(other)[0]
+		before := logs[c.Host(survivor)].String()
+		c.KillSite(lost)
+		c.Store(int(lost[0] - 'a')).Silence()
+		time.Sleep(5 * time.Minute)
+		c.wantDegraded(c.Addr(survivor), lost+" is unreachable; "+other+" grants leases")
+		log := strings.TrimPrefix(logs[c.Host(survivor)].String(), before)
+		if strings.Count(log, "\n") > 16 || strings.Count(log, "member is unreachable") != 2 ||
+			!strings.Contains(log, "lost the Raft leader") {
+			t.Errorf("want each step of the takeover and failback once, got:\n%s", log)
+		}
+	})
 }

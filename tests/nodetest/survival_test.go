@@ -15,18 +15,20 @@ import (
 )
 
 // verdict returns what coordd status would report.
-func (c *Cluster) verdict() *coorddv1.Verdict {
+func (c *Cluster) verdict() *coorddv1.Verdict { return c.verdictAt(c.Addrs()...) }
+
+func (c *Cluster) verdictAt(addrs ...string) *coorddv1.Verdict {
 	c.t.Helper()
-	conn, err := transport.Dial(transport.DialConfig{Addrs: c.Addrs(), Network: c.Net.Host("operator")})
+	conn, err := transport.Dial(transport.DialConfig{Addrs: addrs, Network: c.Net.Host("operator")})
 	if err != nil {
 		c.t.Fatal(err)
 	}
 	defer conn.Close()
-	resp, err := conn.Status(c.t.Context(), "")
+	view, err := conn.ClusterStatus(c.t.Context())
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	return health.Assess(resp.Cluster)
+	return health.Assess(view)
 }
 
 // Only the followers' site cannot reach the third store, so the leader must learn of it from them.

@@ -32,7 +32,8 @@ func (w logWriter) Write(b []byte) (int, error) {
 	line, write := strings.TrimSpace(string(b)), w.to.Warn
 	if tag, rest, ok := strings.Cut(line, "] "); ok && strings.HasPrefix(tag, "[") {
 		line = strings.TrimPrefix(rest, "memberlist: ")
-		if tag == "[DEBUG" || tag == "[INFO" {
+		// The node itself logs that a member is unreachable.
+		if tag == "[DEBUG" || tag == "[INFO" || strings.HasPrefix(line, "Failed fallback TCP ping") {
 			write = w.to.Debug
 		}
 	}

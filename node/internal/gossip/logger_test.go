@@ -11,6 +11,7 @@ func TestLogLevels(t *testing.T) {
 	for _, tt := range []struct{ line, want string }{
 		{"[DEBUG] memberlist: Stream connection from=1", `level=DEBUG msg="Stream connection from=1" component=gossip`},
 		{"[INFO] memberlist: Suspect n2 has failed", `level=DEBUG msg="Suspect n2 has failed" component=gossip`},
+		{"[ERR] memberlist: Failed fallback TCP ping", `level=DEBUG msg="Failed fallback TCP ping" component=gossip`},
 		{"[WARN] memberlist: Refuting", `level=WARN msg=Refuting component=gossip`},
 		{"[ERR] memberlist: Push/Pull failed", `level=WARN msg="Push/Pull failed" component=gossip`},
 		{"Err: Could not set the deadline: x", `level=WARN msg="Err: Could not set the deadline: x" component=gossip`},

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"log/slog"
+	"net"
 	"strings"
 	"testing"
 	"time"
@@ -34,7 +35,7 @@ func TestLogLines(t *testing.T) {
 	l.With("a", 1).Info("m", "s", hclog.Fmt("%d of %d", 1, 3))
 	l.Error("m", "error", errors.New("bad"))
 	want := `level=DEBUG msg=m component=raft k=v
-level=INFO msg=m component=raft a=1 s="1 of 3"
+level=DEBUG msg=m component=raft a=1 s="1 of 3"
 level=ERROR msg=m component=raft error=bad
 `
 	if got := written(); got != want {
@@ -60,18 +61,19 @@ func TestLongOutageGivesBoundedLog(t *testing.T) {
 	})
 }
 
-func TestRoutineWarningsBecomeInfo(t *testing.T) {
+func TestRoutineWarningsBecomeDebug(t *testing.T) {
 	for _, c := range []struct {
 		msg  string
 		arg  any
 		want string
 	}{
-		{"heartbeat timeout reached, starting election", raft.ServerID(""), "INFO"},
-		{"heartbeat timeout reached, starting election", raft.ServerID("n1"), "WARN"},
-		{"failed to get previous log", raft.ErrLogNotFound, "INFO"},
+		{"failed to heartbeat to", &net.OpError{Op: "dial", Err: errors.New("refused")}, "DEBUG"},
+		{"failed to heartbeat to", errors.New("wrong group"), "WARN"},
+		{"heartbeat timeout reached, starting election", raft.ServerID("n1"), "DEBUG"},
+		{"failed to get previous log", raft.ErrLogNotFound, "DEBUG"},
 		{"failed to get previous log", errors.New("bad disk"), "WARN"},
 	} {
-		l, written := recordLog(slog.LevelInfo)
+		l, written := recordLog(slog.LevelDebug)
 		l.Warn(c.msg, "key", c.arg)
 		if got := written(); !strings.HasPrefix(got, "level="+c.want) {
 			t.Errorf("got %q, want level %s", got, c.want)

@@ -80,14 +80,14 @@ func (l *linkSet) run(p *remote, s *server.PeerStream) error {
 		s.Close(err)
 		return err
 	}
-	l.cfg.log.Info("peer stream opened", "member", p.id, "actor", s.Peer().Actor)
+	l.cfg.log.Debug("peer stream opened", "member", p.id, "actor", s.Peer().Actor)
 	select {
 	case <-s.Done():
 	case <-p.ctx.Done():
 		s.Close(context.Cause(p.ctx))
 	}
 	l.detach(k)
-	l.cfg.log.Info("peer stream closed", "member", p.id, "err", s.Err())
+	l.cfg.log.Debug("peer stream closed", "member", p.id, "err", s.Err())
 	return s.Err()
 }
 

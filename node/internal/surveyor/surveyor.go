@@ -82,7 +82,7 @@ func (c *Config) requestWithRetries(
 			return r, err
 		}
 		if failures == 0 {
-			c.Log.Info("no survey response from voter; retrying", "voter", server, "err", err)
+			c.Log.Debug("no survey response from voter; retrying", "voter", server, "err", err)
 		}
 		delay := retry.Exponential(failures, 50*time.Millisecond, time.Second)
 		if err := clock.Wait(ctx, c.Clock, c.Clock.Now().Add(delay)); err != nil {

@@ -4,11 +4,13 @@ package admincmd
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/protojson"
@@ -24,6 +26,9 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
+// refusedTimeout allows a few retries, because a load balancer may pick a member that is restarting.
+const refusedTimeout = 500 * time.Millisecond
+
 // NewStatus returns the status command.
 func NewStatus() *cobra.Command {
 	var (
@@ -36,7 +41,10 @@ func NewStatus() *cobra.Command {
 		Long: `Prints a verdict with its cause and the next step, the failures that the cluster
 would survive now, and then the members, stores, jobs and domains. The exit code is
 0 for HEALTHY, 1 for DEGRADED (leases are still granted) and 69 for UNAVAILABLE. With
-NAME, it acts as coordd lease get.`,
+NAME, it acts as coordd lease get.
+
+If every address refuses the connection, it fails within a second. Set --timeout to
+wait for a member that is starting.`,
 		Example: `  coordd status
   coordd status nightly
   coordd status --addr 10.0.0.1:7420,10.0.0.2:7420 --verbose
@@ -46,12 +54,18 @@ NAME, it acts as coordd lease get.`,
 			if len(args) == 1 {
 				return leasecmd.PrintLease(cmd, &op, args[0])
 			}
+			began := time.Now()
+			var refused error
 			err := op.Call(cmd.Context(), func(ctx context.Context, c *transport.Conn) error {
-				resp, err := c.Status(ctx, "")
-				if err != nil {
+				cluster, err := c.ClusterStatus(ctx)
+				if errors.Is(err, transport.ErrNoServer) && time.Since(began) > refusedTimeout &&
+					!cmd.Flags().Changed("timeout") {
+					refused = err
+					return nil // ends the retries
+				} else if err != nil {
 					return err
 				}
-				view.cluster, view.verdict = resp.GetCluster(), health.Assess(resp.GetCluster())
+				view.cluster, view.verdict = cluster, health.Assess(cluster)
 				if view.granting() && view.cluster.Authority != nil && !op.JSON() {
 					view.jobs = describeJobs(ctx, c.Runs())
 				}
@@ -62,7 +76,7 @@ NAME, it acts as coordd lease get.`,
 				}
 				return nil
 			})
-			if cli.ExitCode(err) == cli.ExitUnavailable {
+			if err = cmp.Or(err, refused); cli.ExitCode(err) == cli.ExitUnavailable {
 				view.verdict = &coorddv1.Verdict{Health: health.Unavailable, Problems: []*coorddv1.Problem{{
 					Cause:    "no member returned its status at " + op.Addrs.String(),
 					NextStep: "check the members, --addr, the network and the certificates",
@@ -143,7 +157,7 @@ func (v statusView) WriteText(w io.Writer) {
 	if c == nil {
 		return
 	}
-	writeMembers(w, c.Members)
+	writeMembers(w, slices.Concat(c.Members, c.Unjoined))
 	writeStores(w, c.Authority.GetArbiter().GetStores())
 	held := fmt.Sprintf("%d held", c.Leases)
 	if authority.Mode(c.Authority.GetMode()) == authority.Fallback { // no member tracks every shard

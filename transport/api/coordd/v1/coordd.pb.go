@@ -4306,7 +4306,7 @@ func (x *Position) GetRevision() uint64 {
 type StatusRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`        // optional lease name
-	Verdict       bool                   `protobuf:"varint,2,opt,name=verdict,proto3" json:"verdict,omitempty"` // assess the cluster's health; a follower then returns the leader's view if it can
+	Verdict       bool                   `protobuf:"varint,2,opt,name=verdict,proto3" json:"verdict,omitempty"` // assess the cluster's health; a member then returns a serving member's view if it can
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4630,6 +4630,7 @@ type ClusterStatus struct {
 	Domains           []*Domain              `protobuf:"bytes,19,rep,name=domains,proto3" json:"domains,omitempty"`                                          // sorted by name
 	FullestQuota      *QuotaUse              `protobuf:"bytes,20,opt,name=fullest_quota,json=fullestQuota,proto3,oneof" json:"fullest_quota,omitempty"`      // absent while nothing is in use; an almost full total comes first
 	OtherFullQuotas   []*QuotaUse            `protobuf:"bytes,21,rep,name=other_full_quotas,json=otherFullQuotas,proto3" json:"other_full_quotas,omitempty"` // up to 15 further ones that are almost full, fullest first
+	Unjoined          []*Member              `protobuf:"bytes,22,rep,name=unjoined,proto3" json:"unjoined,omitempty"`                                        // nodes that reach the arbiter but cannot join; note has the cause
 	FeatureLevel      uint32                 `protobuf:"varint,30,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`           // selects the protocols and formats that this node uses
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -4808,6 +4809,13 @@ func (x *ClusterStatus) GetFullestQuota() *QuotaUse {
 func (x *ClusterStatus) GetOtherFullQuotas() []*QuotaUse {
 	if x != nil {
 		return x.OtherFullQuotas
+	}
+	return nil
+}
+
+func (x *ClusterStatus) GetUnjoined() []*Member {
+	if x != nil {
+		return x.Unjoined
 	}
 	return nil
 }
@@ -6317,7 +6325,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04hint\x18\x05 \x01(\tR\x04hint\"<\n" +
 	"\aProblem\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x1b\n" +
-	"\tnext_step\x18\x02 \x01(\tR\bnextStep\"\x9e\x06\n" +
+	"\tnext_step\x18\x02 \x01(\tR\bnextStep\"\xcd\x06\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
@@ -6341,7 +6349,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"renewError\x12+\n" +
 	"\adomains\x18\x13 \x03(\v2\x11.coordd.v1.DomainR\adomains\x12=\n" +
 	"\rfullest_quota\x18\x14 \x01(\v2\x13.coordd.v1.QuotaUseH\x00R\ffullestQuota\x88\x01\x01\x12?\n" +
-	"\x11other_full_quotas\x18\x15 \x03(\v2\x13.coordd.v1.QuotaUseR\x0fotherFullQuotas\x12#\n" +
+	"\x11other_full_quotas\x18\x15 \x03(\v2\x13.coordd.v1.QuotaUseR\x0fotherFullQuotas\x12-\n" +
+	"\bunjoined\x18\x16 \x03(\v2\x11.coordd.v1.MemberR\bunjoined\x12#\n" +
 	"\rfeature_level\x18\x1e \x01(\rR\ffeatureLevelB\x10\n" +
 	"\x0e_fullest_quota\"x\n" +
 	"\bQuotaUse\x12\x12\n" +
@@ -6711,44 +6720,45 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	69, // 66: coordd.v1.ClusterStatus.domains:type_name -> coordd.v1.Domain
 	68, // 67: coordd.v1.ClusterStatus.fullest_quota:type_name -> coordd.v1.QuotaUse
 	68, // 68: coordd.v1.ClusterStatus.other_full_quotas:type_name -> coordd.v1.QuotaUse
-	72, // 69: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
-	73, // 70: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
-	74, // 71: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
-	72, // 72: coordd.v1.ArbiterHealth.stores:type_name -> coordd.v1.ArbiterHealth
-	77, // 73: coordd.v1.Member.settings:type_name -> coordd.v1.Member.SettingsEntry
-	34, // 74: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
-	53, // 75: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
-	28, // 76: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
-	62, // 77: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
-	4,  // 78: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
-	6,  // 79: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
-	8,  // 80: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
-	12, // 81: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
-	10, // 82: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
-	14, // 83: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
-	16, // 84: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
-	18, // 85: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
-	20, // 86: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
-	23, // 87: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
-	25, // 88: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
-	29, // 89: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
-	63, // 90: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
-	5,  // 91: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
-	7,  // 92: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
-	9,  // 93: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
-	13, // 94: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
-	11, // 95: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
-	15, // 96: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
-	17, // 97: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
-	19, // 98: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
-	21, // 99: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
-	24, // 100: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
-	26, // 101: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
-	89, // [89:102] is the sub-list for method output_type
-	76, // [76:89] is the sub-list for method input_type
-	76, // [76:76] is the sub-list for extension type_name
-	76, // [76:76] is the sub-list for extension extendee
-	0,  // [0:76] is the sub-list for field type_name
+	75, // 69: coordd.v1.ClusterStatus.unjoined:type_name -> coordd.v1.Member
+	72, // 70: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
+	73, // 71: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
+	74, // 72: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
+	72, // 73: coordd.v1.ArbiterHealth.stores:type_name -> coordd.v1.ArbiterHealth
+	77, // 74: coordd.v1.Member.settings:type_name -> coordd.v1.Member.SettingsEntry
+	34, // 75: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
+	53, // 76: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
+	28, // 77: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
+	62, // 78: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
+	4,  // 79: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
+	6,  // 80: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
+	8,  // 81: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
+	12, // 82: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
+	10, // 83: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
+	14, // 84: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
+	16, // 85: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
+	18, // 86: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
+	20, // 87: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
+	23, // 88: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
+	25, // 89: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
+	29, // 90: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
+	63, // 91: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
+	5,  // 92: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
+	7,  // 93: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
+	9,  // 94: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
+	13, // 95: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
+	11, // 96: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
+	15, // 97: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
+	17, // 98: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
+	19, // 99: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
+	21, // 100: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
+	24, // 101: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
+	26, // 102: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
+	90, // [90:103] is the sub-list for method output_type
+	77, // [77:90] is the sub-list for method input_type
+	77, // [77:77] is the sub-list for extension type_name
+	77, // [77:77] is the sub-list for extension extendee
+	0,  // [0:77] is the sub-list for field type_name
 }
 
 func init() { file_coordd_v1_coordd_proto_init() }

@@ -235,7 +235,7 @@ function renderStatus({ cluster: c, verdict }) {
       !arbiterOK ? "bad" : used.every(s => s.reachable) ? "" : "warn") : tile("Arbiter", "None", "Raft only"));
 
   const mixed = new Set(c.members.map(m => m.release).filter(Boolean)).size > 1;
-  const sites = Map.groupBy(c.members.toSorted((x, y) => x.site.localeCompare(y.site) || x.name.localeCompare(y.name)), m => m.site);
+  const sites = Map.groupBy(c.members.concat(c.unjoined).toSorted((x, y) => x.site.localeCompare(y.site) || x.name.localeCompare(y.name)), m => m.site);
   patch($("sites"), ...[...sites].flatMap(([site, members]) => [
     el("h3.bar", el("span", site || "No site"), el("span", `${members.filter(m => m.reachable).length} of ${members.length} reachable`)),
     ...members.map(m => member(m, mixed)),
