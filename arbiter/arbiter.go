@@ -97,9 +97,8 @@ var (
 	ErrUnreachable = errors.New("arbiter unavailable")
 	// ErrNoStore means that the store's table or container does not exist. The error also matches
 	// ErrUnreachable or ErrUnknown.
-	ErrNoStore = errs.Errorf(nil, "the table or container does not exist; if the only store was lost, "+
-		"run coordd arbiter recover (with --create-table for --arbiter dynamodb); "+
-		"use add for a new or lost store among several, and coordd arbiter init only for a new arbiter")
+	ErrNoStore = errs.Errorf(nil, "the table or container does not exist; check its URL, or run coordd arbiter init "+
+		"for a new arbiter, add for one lost store of several, and recover if more were lost")
 	// ErrNotRegister means that another program wrote the data under a key. The error also matches
 	// ErrUnreachable or ErrUnknown.
 	ErrNotRegister = errors.New("not a register")
@@ -151,7 +150,6 @@ type DamagedError struct {
 	Key     string
 	Version Version // as stored; a write from this version replaces the register
 	Problem string
-	Deleted bool // the register is missing, and nothing is known to have replaced it
 }
 
 func (e *DamagedError) Error() string {
@@ -247,6 +245,9 @@ type Health struct {
 	Errors    uint64 // total number of failed calls
 	Err       error  // the last error; nil while the store is reachable
 
+	// ID is that of an arbiter from package replicated, if known. AnyID means that the node requires none.
+	ID    string
+	AnyID bool
 	// Stores describes each store of an arbiter from package replicated, even if there is only one. The
 	// arbiter needs a majority of those that are not Unused. A store that has no vote, because it was
 	// wiped or this node has no URL for it, is not Reachable.

@@ -12,8 +12,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/dynamodb"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/bench/internal/harness"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/pki"
@@ -38,15 +38,20 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 	}
 	table := httptest.NewServer(fakedynamo.New("coordd"))
 	b.onClose(table.Close)
-	store, err := dynamodb.Open(ctx, dynamodb.Config{Table: "coordd", Region: "local", Endpoint: table.URL})
+	opened, err := dynamodb.Open(ctx, dynamodb.Config{Table: "coordd", Region: "local", Endpoint: table.URL})
 	if err != nil {
 		return err
-	} else if _, err := arbiter.Initialize(ctx, store); err != nil {
+	}
+	stores := []replicated.Replica{{Store: opened, Name: opened.Health().Store}}
+	info, err := setup.Init(ctx, stores, setup.Settings{}, replicated.Options{})
+	if err != nil {
 		return err
 	}
+	store := replicated.New(info.ID, stores, nil)
+	b.onClose(store.Close)
 	common := []string{
-		"serve", "--http", "off", "--arbiter", "dynamodb", "--arbiter-region", "local", "--arbiter-endpoint",
-		table.URL,
+		"serve", "--http", "off", "--arbiter", "dynamodb://coordd?region=local&endpoint=" + table.URL,
+		"--arbiter-id", info.ID,
 	}
 	var tls *transport.TLS
 	if s.tls {

@@ -203,15 +203,10 @@ func (a *adminServer) RaiseEpoch(
 
 // Adopt implements adminv1.AdminServer.
 func (a *adminServer) Adopt(ctx context.Context, req *adminv1.AdoptRequest) (*adminv1.AdoptResponse, error) {
-	shards, err := a.authority.adoptionShards(req.GetShards(), req.GetShardBytes(), req.GetLeaseMs())
-	if err != nil {
-		return nil, err
-	}
-	req.Shards, req.ShardBytes = shards.Count, shards.Bytes // this node's defaults apply
 	if a.local.leadingGroup() == nil {
 		resp, err := a.toLeader(ctx, &peerv1.AdminRequest{Adopt: req})
 		return resp.GetAdopt(), err
 	}
-	c, err := a.authority.Adopt(ctx, shards)
+	c, err := a.authority.Adopt(ctx)
 	return &adminv1.AdoptResponse{Epoch: c.Epoch}, err
 }

@@ -25,7 +25,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/internal/testing/oidctest"
@@ -484,12 +484,12 @@ func TestMetricsOmitOtherJobs(t *testing.T) {
 
 func TestQuotasLeaveRoomForOtherRules(t *testing.T) {
 	t.Parallel()
-	store := arbiter.NewMemory()
+	store := setup.Memory(setup.Settings{Shards: leases.Shards{Count: 1, Bytes: 16 << 10}})
 	s := startSecured(t, 1, `
   - {subjects: ["k8s:tenant"], names: [tenant/*, "@team*"], verbs: [acquire]}
   - {subjects: ["k8s:other"], names: [billing, "@jobs/*"], verbs: [acquire]}
   - {subjects: ["k8s:ops"], names: ["*"], verbs: [acquire]}`, func(c *node.Config) {
-		c.Arbiter, c.Authority.Shards, c.MaxDomains = store, leases.Shards{Count: 1, Bytes: 16 << 10}, 8
+		c.Arbiter, c.MaxDomains = store, 8
 		c.Bootstrap, c.Join = false, nil // the arbiter bootstraps it
 	})
 	n, ctx := s.nodes[0], timeout(t)

@@ -211,11 +211,11 @@ func (ad *authorityAdmin) checkHandover(ctx context.Context, root authority.Root
 	ad.fsm.View(func(t *table.Table) { held = slices.Collect(t.All()) })
 	cfg := ad.driver.fallbackConfig(root)
 	cfg.Timeout = ad.driver.timeout() // the probe must not delay the writes that keep the window open
-	cfg.Key = ad.driver.scratchKey
+	cfg.Key = scratchKey
 	if err := fallback.CheckCapacity(ctx, cfg, len(root.Members), held); err != nil {
 		return err
 	}
-	if err := fallback.VerifyAll(ctx, ad.driver.fallbackConfig(root), ad.driver.scratchKey, root.Epoch,
+	if err := fallback.VerifyAll(ctx, ad.driver.fallbackConfig(root), scratchKey, root.Epoch,
 		timing.VerifyLimit); err != nil {
 		return errs.Errorf(leases.ErrExhausted, "cannot switch to fallback mode: %v", err) // clients do not retry it
 	}

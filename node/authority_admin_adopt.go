@@ -1,7 +1,6 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -11,6 +10,7 @@ import (
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
@@ -18,7 +18,7 @@ import (
 )
 
 // Adopt implements Node.Adopt.
-func (ad *authorityAdmin) Adopt(ctx context.Context, shards leases.Shards) (AuthorityChange, error) {
+func (ad *authorityAdmin) Adopt(ctx context.Context) (AuthorityChange, error) {
 	began, a, g := ad.clock.Now(), ad.driver, ad.local.leadingGroup()
 	if a == nil {
 		return AuthorityChange{}, errs.Errorf(leases.ErrInvalid,
@@ -32,7 +32,8 @@ func (ad *authorityAdmin) Adopt(ctx context.Context, shards leases.Shards) (Auth
 	}
 	ctx, stop := await.CallContext(ctx, ad.ctx, ad.cfg.Name)
 	defer stop()
-	if err := ad.checkAdoption(ctx, g); err != nil {
+	shards, err := ad.checkAdoption(ctx, g)
+	if err != nil {
 		return AuthorityChange{}, err
 	}
 	term := g.Raft.CurrentTerm()
@@ -50,7 +51,7 @@ func (ad *authorityAdmin) Adopt(ctx context.Context, shards leases.Shards) (Auth
 	case r.Outcome == table.ShardFull:
 		resource := fmt.Sprintf("bytes per shard, with the current leases in %d shards", shards.Count)
 		return AuthorityChange{}, &leases.ExhaustedError{
-			Resource: resource, Limit: uint64(shards.Bytes), Flag: "--shard-bytes or --shards",
+			Resource: resource, Limit: uint64(shards.Bytes), Flag: "--shard-bytes or --shards of coordd arbiter init",
 		}
 	case r.Outcome != table.Adopted && r.Outcome != table.Repeated:
 		return AuthorityChange{}, &leases.UnavailableError{
@@ -76,19 +77,14 @@ func (ad *authorityAdmin) Adopt(ctx context.Context, shards leases.Shards) (Auth
 	return AuthorityChange{Epoch: root.Epoch, Took: ad.clock.Now().Sub(began)}, nil
 }
 
-// checkAdoption checks the preconditions of Adopt.
-func (ad *authorityAdmin) checkAdoption(ctx context.Context, g *group) error {
-	reg, err := ad.driver.store.Load(ctx, ad.driver.key)
-	switch {
-	case err != nil:
-		return errs.Errorf(leases.ErrUnavailable, "%v", err)
-	case reg.Version != 0:
-		root, err := authority.DecodeRoot(reg.Data)
-		if err == nil {
-			err = fmt.Errorf("%w: it belongs to cluster %v", authority.ErrForeign, root.Cluster)
-		}
-		return errs.Errorf(leases.ErrInvalid,
-			"cannot use the name %q in this arbiter: %v; choose another --arbiter-name", ad.cfg.ArbiterName, err)
+// checkAdoption checks the preconditions of Adopt, and returns the arbiter's layout.
+func (ad *authorityAdmin) checkAdoption(ctx context.Context, g *group) (none leases.Shards, _ error) {
+	root, err := registers.LoadRoot(ctx, ad.driver.store)
+	if err != nil {
+		return none, errs.Errorf(leases.ErrUnavailable, "%v", err)
+	} else if root.Claimed() {
+		return none, errs.Errorf(leases.ErrInvalid, "the arbiter belongs to cluster %v; "+
+			"run coordd arbiter init with other stores, or with prefix= in their URLs", root.Cluster)
 	}
 	var unreachable []string
 	for _, s := range g.Servers() {
@@ -108,26 +104,9 @@ func (ad *authorityAdmin) checkAdoption(ctx context.Context, g *group) error {
 		unreachable = append(unreachable, ad.cfg.Name)
 	}
 	if len(unreachable) > 0 {
-		return errs.Errorf(leases.ErrUnavailable,
+		return none, errs.Errorf(leases.ErrUnavailable,
 			"these voters have not reported a successful write to the arbiter: %s; "+
 				"start each with the same --arbiter flags", strings.Join(unreachable, ", "))
 	}
-	return nil
-}
-
-// adoptionShards validates a requested shard layout. Zero values select the node's configuration.
-func (ad *authorityAdmin) adoptionShards(count, bytes, lease uint32) (leases.Shards, error) {
-	s := leases.Shards{
-		Count: cmp.Or(count, ad.cfg.Authority.Shards.Count), Bytes: cmp.Or(bytes, ad.cfg.Authority.Shards.Bytes),
-	}
-	switch own := uint32(ad.cfg.Authority.Lease.Milliseconds()); {
-	case s.Count > leases.MaxShards:
-		return s, leases.Invalidf("shards", s.Count, "1 to %d", leases.MaxShards)
-	case s.Bytes < leases.MinShardBytes || s.Bytes > leases.MaxShardBytes:
-		return s, leases.Invalidf("shard bytes", s.Bytes, "%d to %d", leases.MinShardBytes, leases.MaxShardBytes)
-	case lease != 0 && lease != own:
-		return s, leases.Invalidf("authority lease", fmt.Sprintf("%d ms", lease), "%d ms, as configured on the nodes",
-			own)
-	}
-	return s, nil
+	return root.Params.Shards, nil
 }

@@ -14,7 +14,6 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/fallback"
-	"github.com/coordd/coordd/internal/protocol/floors"
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/leases"
@@ -34,7 +33,6 @@ type authorityDriver struct {
 
 	store  *registers.Store
 	writes *registers.WriteMonitor // underlies store
-	key    string                  // of the root register
 
 	otherLoops []func() // of other parts, which run once the driver is enabled
 
@@ -44,24 +42,23 @@ type authorityDriver struct {
 	runsPaused  atomic.Bool   // see AuthorityStatus.RunsPaused
 	resumed     atomic.Uint32 // the epoch of the last recovery whose pause an operator has ended
 	active      atomic.Bool   // see inUse
-	marked      atomic.Bool   // see markUsed
-	mayJoin     atomic.Bool   // see checkJoin
+	rootLease   atomic.Int64  // see lease
 
 	shards atomic.Pointer[fallback.Replicator] // nil unless this node serves in fallback mode
 
 	// mu makes promises and takeovers mutually exclusive (W1). It is acquired after the lessor's
 	// mutex. Only the state machine and group.voters may be called while it is held.
-	mu        sync.Mutex
-	machine   *authority.Machine
-	changed   chan struct{} // closed and replaced when the authority state machine may have changed
-	formatErr error         // set if the last read found something other than a register, or an uninitialized store
-	nameErr   error         // see checkOwnName
+	mu      sync.Mutex
+	machine *authority.Machine
+	changed chan struct{} // closed and replaced when the authority state machine may have changed
+	readErr error         // of the last read, until the root register is known
 
 	changingVoters bool // see membership.changeVoters; guarded by mu
 
-	logged   string               // last logged state; owned by run
-	failures uint32               // failed failbacks at the last report; owned by run
-	counted  authority.Transition // last counted transition; owned by run
+	logged     string               // last logged state; owned by run
+	quietUntil clock.Instant        // no error is logged before this; owned by run
+	failures   uint32               // failed failbacks at the last report; owned by run
+	counted    authority.Transition // last counted transition; owned by run
 
 	raise atomic.Uint32 // the requested epoch, or 0
 
@@ -69,34 +66,17 @@ type authorityDriver struct {
 	ceiling ceiling
 }
 
-// lease returns the authority lease from the root register, or the configured one until the
-// register has been read.
+// lease returns the authority lease from the root register, or the default until the register has been read.
 func (a *authorityDriver) lease() time.Duration {
-	if root, known := a.root(); known {
-		return root.Params.Lease()
-	}
-	return a.cfg.Authority.Lease
+	return cmp.Or(time.Duration(a.rootLease.Load()), authority.DefaultLease)
 }
 
-// timeout is the time limit for one promise request, or one arbiter call in Raft mode.
+// timeout is the time limit for one promise request.
 func (a *authorityDriver) timeout() time.Duration { return authority.CallTimeout(a.lease()) }
 
-// fallbackTimeout is the time limit for one arbiter call while the shards are in use. Calls may then
-// queue at the arbiter, and no window depends on a quick retry (V19).
-func (a *authorityDriver) fallbackTimeout() time.Duration { return 3 * a.timeout() }
-
-// replicatedArbiter is an arbiter from package replicated. It hedges the calls to each of its stores.
-type replicatedArbiter interface{ Replicated() bool }
-
-// callTimeout is the time limit for one arbiter call in the current mode. A call to a replicated arbiter may take
-// several round trips, so it always gets the longer one.
-func (a *authorityDriver) callTimeout() time.Duration {
-	r, ok := a.cfg.Arbiter.(replicatedArbiter)
-	if root, known := a.root(); known && root.Mode != authority.Raft || ok && r.Replicated() {
-		return a.fallbackTimeout()
-	}
-	return a.timeout()
-}
+// callTimeout is the time limit for one arbiter call. A call may take several round trips, or queue at the arbiter
+// while the shards are in use (V19).
+func (a *authorityDriver) callTimeout() time.Duration { return 3 * a.timeout() }
 
 // callContext returns the context for one arbiter call.
 func (a *authorityDriver) callContext() (context.Context, context.CancelFunc) {
@@ -105,16 +85,16 @@ func (a *authorityDriver) callContext() (context.Context, context.CancelFunc) {
 }
 
 // init completes a driver whose references to the other parts are set.
-func (a *authorityDriver) init(seen *floors.Table) {
-	a.key, a.machine = authority.RootKey(a.cfg.ArbiterName), a.newMachine()
+func (a *authorityDriver) init() {
+	a.machine = a.newMachine()
 	a.wake, a.changed = make(chan struct{}, 1), make(chan struct{})
 	a.writes = &registers.WriteMonitor{
-		Store: a.clientCalls.Observe(a.arbiter), Clock: a.clock, Tolerance: a.cfg.Authority.Lease / 2,
+		Store: a.clientCalls.Observe(a.cfg.Arbiter), Clock: a.clock,
+		Tolerance: func() time.Duration { return a.lease() / 2 },
 	}
-	a.store = registers.NewStore(a.ctx, registers.Config{
-		Store: a.writes, Name: a.cfg.ArbiterName, Timeout: a.callTimeout, Rules: a.cfg.hooks.Rules,
-		Cluster:  func() (leases.ID, bool) { self := a.local.identity(); return self.Cluster, self.HasArbiter },
-		MaxLevel: a.build.MaxLevel, Floors: seen,
+	a.store = registers.NewStore(registers.Config{
+		Store: a.writes, Rules: a.cfg.hooks.Rules,
+		Cluster: func() (leases.ID, bool) { self := a.local.identity(); return self.Cluster, self.HasArbiter },
 	})
 }
 
@@ -122,16 +102,9 @@ func (a *authorityDriver) newMachine() *authority.Machine {
 	return authority.New(authority.Config{
 		Name: a.cfg.Name, Cluster: a.local.identity().Cluster, RebootstrapAfter: a.cfg.RebootstrapAfter,
 		Rules: a.cfg.hooks.Rules, Build: a.build, IDPrefix: a.local.identity().IDPrefix(),
-		Nonce: func() [16]byte { return arbiter.NewNonce() }, Params: a.cfg.Authority.params(a.cfg.Authority.Shards),
+		Nonce:    func() [16]byte { return arbiter.NewNonce() },
 		ProofKey: cmp.Or(a.local.identity().ProofKey, proof.NewKey()),
 	})
-}
-
-func (a AuthorityConfig) params(shards leases.Shards) authority.Params {
-	return authority.Params{
-		LeaseMs: a.Lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash, Shards: shards,
-		MinGraceMs: a.MinGracePeriod.Milliseconds(),
-	}
 }
 
 // run steps the authority state machine until the node stops.
@@ -218,7 +191,7 @@ func (a *authorityDriver) waitUntil(ctx context.Context, f func(m *authority.Mac
 // arbiter if its cluster has not adopted it. a may be nil.
 func (a *authorityDriver) inUse() bool { return a != nil && a.active.Load() }
 
-// root returns the cached root register, or false if it does not exist or has not been read. a may be nil.
+// root returns the cached root register, or false if it is unclaimed or has not been read. a may be nil.
 func (a *authorityDriver) root() (root authority.Root, known bool) {
 	if a == nil {
 		return root, false
@@ -231,21 +204,11 @@ func (a *authorityDriver) root() (root authority.Root, known bool) {
 	return root, known
 }
 
-// err returns an error if the root register was read but is unusable. A lost shard does not count,
+// err returns an error if the root register is unusable, or could never be read. A lost shard does not count,
 // because it affects only its own names.
 func (a *authorityDriver) err() (err error) {
-	a.view(func(m *authority.Machine, _ clock.Instant) {
-		if err = cmp.Or(m.Err(), a.formatErr); err != nil && a.nameErr != nil {
-			err = errs.Errorf(err, "%v", a.nameErr)
-		}
-	})
+	a.view(func(m *authority.Machine, _ clock.Instant) { err = cmp.Or(m.Err(), a.readErr) })
 	return err
-}
-
-// rootGone reports whether the leader may serve on promises despite err.
-func (a *authorityDriver) rootGone() (gone bool) {
-	a.view(func(m *authority.Machine, _ clock.Instant) { gone = m.RootGone() })
-	return gone
 }
 
 // report logs and counts changes of the root register, and records the arbiter in the identity.
@@ -273,13 +236,17 @@ func (a *authorityDriver) report() {
 		a.log.Warn("failback is postponed; serving in fallback mode", "cause", f.Cause, "failures", f.Failures)
 	}
 	a.failures = root.Failback.Failures
-	if line == "" || line == a.logged {
+	if err != nil {
+		a.storeState("waiting: " + line)
+	}
+	// The text of a failed read differs from one attempt to the next.
+	if line == "" || line == a.logged || err != nil && a.clock.Now().Before(a.quietUntil) {
 		return
 	}
 	a.logged = line
 	a.countTransitions(root)
 	if err != nil {
-		a.storeState("waiting: " + line)
+		a.quietUntil = a.clock.Now().Add(10 * time.Second)
 		a.log.Error(line)
 		return
 	}
@@ -303,9 +270,7 @@ func (a *authorityDriver) countTransitions(root authority.Root) {
 func (a *authorityDriver) execute(action authority.Action) {
 	switch action := action.(type) {
 	case authority.Load:
-		if a.load() && a.local.identity().HasArbiter {
-			_ = a.markUsed() // the next read tries again
-		}
+		a.load()
 	case *authority.Swap:
 		a.swap(action)
 	case authority.WriteHeartbeat:
@@ -318,7 +283,7 @@ func (a *authorityDriver) execute(action authority.Action) {
 		a.transferLeadership(action)
 	case authority.Verify:
 		root, _ := a.root()
-		a.done(action, fallback.VerifyAll(a.ctx, a.fallbackConfig(root), a.scratchKey, action.Epoch, action.Limit))
+		a.done(action, fallback.VerifyAll(a.ctx, a.fallbackConfig(root), scratchKey, action.Epoch, action.Limit))
 	case authority.Survey:
 		a.done(action, a.survey(action))
 	case authority.FormGroup:
@@ -335,38 +300,23 @@ func (a *authorityDriver) load() (fresh bool) {
 	ctx, cancel := a.callContext()
 	defer cancel()
 	sent := a.clock.Now()
-	reg, err := a.store.Load(ctx, a.key)
-	if err == nil && reg.Version == 0 {
-		reg, err = a.checkBootstrap()
-	} else if err == nil {
-		err = a.checkJoin(reg)
-	}
-	damaged := errors.Is(err, arbiter.ErrDamaged)
-	if err == nil && reg.Version > 0 && !a.local.identity().HasArbiter {
-		err = a.markUsed()
-	}
+	reg, err := a.store.Load(ctx, authority.RootKey)
 	a.metrics.observeArbiterCall("load", sent, err)
-	// report logs these
-	refused := errs.IsAny(err, arbiter.ErrNotInitialized, arbiter.ErrNameUsed, arbiter.ErrNameUnknown, errOtherCluster)
-	if failed := err != nil && !damaged; a.unreachable.Swap(failed) != failed {
+	var known bool
+	a.update(func(m *authority.Machine, now clock.Instant) {
+		m.Loaded(sent, now, reg, err)
+		var root authority.Root
+		root, _, known = m.Root()
+		a.rootLease.Store(int64(root.Params.Lease()))
+		if a.readErr = nil; !known {
+			a.readErr = arbiter.Cause(err) // report logs it
+		}
+	})
+	if failed := err != nil && !errors.Is(err, arbiter.ErrDamaged); a.unreachable.Swap(failed) != failed {
 		if !failed {
 			a.log.Info("arbiter is reachable again")
-		} else if !refused {
+		} else if known {
 			a.log.Warn("arbiter is unreachable; one more failure may interrupt service", "err", err)
-		}
-	}
-	nameErr := a.checkOwnName(reg, err)
-	a.update(func(m *authority.Machine, now clock.Instant) {
-		a.formatErr, a.nameErr = nil, nameErr
-		if errors.Is(err, arbiter.ErrNotRegister) || refused {
-			a.formatErr = err
-		}
-		m.Loaded(sent, now, reg, err)
-	})
-	if damaged {
-		a.marked.Store(false) // the mark may be lost too, now or before the recovery ends
-		if _, known := a.root(); known {
-			_ = a.writeMark() // so that a recovery can tell a mistyped name
 		}
 	}
 	return err == nil
@@ -378,38 +328,11 @@ func (a *authorityDriver) unreachableError() error {
 		"%s cannot reach the arbiter to read the current mode and epoch; run coordd arbiter check", a.cfg.Name)
 }
 
-// markUsed precedes the first use of a root register, so that its deletion cannot look like a new cluster.
-// A node that has used the register before does not wait for it, because the arbiter may reject writes.
-func (a *authorityDriver) markUsed() error {
-	if a.marked.Load() {
-		return nil
-	}
-	err := a.writeMark()
-	a.marked.Store(err == nil)
-	return err
-}
-
-func (a *authorityDriver) writeMark() error {
-	ctx, cancel := a.callContext()
-	defer cancel()
-	if a.cfg.Temporary {
-		return registers.MarkTemporary(ctx, a.cfg.Arbiter, a.cfg.ArbiterName)
-	}
-	return arbiter.MarkUsed(ctx, a.cfg.Arbiter, a.cfg.ArbiterName)
-}
-
 func (a *authorityDriver) swap(s *authority.Swap) {
-	// An operator may have initialized a wiped table. Its cluster's members need two polls to leave evidence there.
-	if s.From == 0 && a.local.identity().Cluster.IsZero() && arbiter.IsPlain(a.cfg.Arbiter) {
-		a.pause(2 * a.lease() / 5)
-	}
 	ctx, cancel := a.callContext()
 	defer cancel()
 	sent := a.clock.Now()
-	err := a.store.CompareAndSwap(ctx, a.key, s.From, s.Write)
-	if err == nil && s.From == 0 && a.markUsed() != nil {
-		err = arbiter.ErrUnknown // the next read tries again
-	}
+	err := a.store.CompareAndSwap(ctx, authority.RootKey, s.From, s.Write)
 	a.metrics.observeArbiterCall("swap", sent, err)
 	a.update(func(m *authority.Machine, now clock.Instant) { m.Swapped(s, now, err) })
 }

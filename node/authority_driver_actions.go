@@ -27,20 +27,13 @@ import (
 )
 
 // scratchKey names the registers that take the writes of a measurement.
-func (a *authorityDriver) scratchKey(i uint32) string {
-	return fmt.Sprintf("%s/scratch/capacity/%02d", a.cfg.ArbiterName, i)
-}
-
-func (a *authorityDriver) heartbeatKey(member string) string {
-	root, _ := a.root()
-	return authority.HeartbeatKey(a.cfg.ArbiterName, root.Cluster, member)
-}
+func scratchKey(i uint32) string { return fmt.Sprintf("scratch/capacity/%02d", i) }
 
 func (a *authorityDriver) writeHeartbeat(action authority.WriteHeartbeat) {
 	ctx, cancel := a.callContext()
 	defer cancel()
 	sent := a.clock.Now()
-	err := a.store.CompareAndSwap(ctx, a.heartbeatKey(a.cfg.Name), action.From, action.Write)
+	err := a.store.CompareAndSwap(ctx, authority.HeartbeatKey(a.cfg.Name), action.From, action.Write)
 	a.metrics.observeArbiterCall("swap", sent, err)
 	if errors.Is(err, arbiter.ErrUnknown) {
 		err = a.resolveHeartbeat(action, err)
@@ -53,7 +46,7 @@ func (a *authorityDriver) writeHeartbeat(action authority.WriteHeartbeat) {
 func (a *authorityDriver) resolveHeartbeat(action authority.WriteHeartbeat, unknown error) error {
 	ctx, cancel := a.callContext()
 	defer cancel()
-	switch reg, err := a.store.Load(ctx, a.heartbeatKey(a.cfg.Name)); {
+	switch reg, err := a.store.Load(ctx, authority.HeartbeatKey(a.cfg.Name)); {
 	case err != nil || reg.Nonce == action.Write.Nonce:
 		return err
 	case reg.Version != action.From:
@@ -66,7 +59,7 @@ func (a *authorityDriver) loadHeartbeat(action authority.LoadHeartbeat) {
 	ctx, cancel := a.callContext()
 	defer cancel()
 	sent := a.clock.Now()
-	reg, err := a.store.Load(ctx, a.heartbeatKey(action.Member))
+	reg, err := a.store.Load(ctx, authority.HeartbeatKey(action.Member))
 	a.metrics.observeArbiterCall("load", sent, err)
 	a.update(func(m *authority.Machine, now clock.Instant) { m.HeartbeatLoaded(now, action, reg.Version, err) })
 }
@@ -212,11 +205,11 @@ func (a *authorityDriver) transferLeadership(action authority.TransferLeadership
 
 func (a *authorityDriver) fallbackConfig(root authority.Root) fallback.Config {
 	return fallback.Config{
-		Store: a.store, Shards: root.Params.Shards, Clock: a.clock, By: a.cfg.Name, Timeout: a.fallbackTimeout(),
+		Store: a.store, Shards: root.Params.Shards, Clock: a.clock, By: a.cfg.Name, Timeout: a.callTimeout(),
 		Rules: a.cfg.hooks.Rules, Log: a.log, NameQuota: a.cfg.Policy.QuotaOf, CallerQuota: server.QuotaOf,
 		Peers: fallbackPeers{a}, Congested: a.clientCalls.Yield,
-		Key:      func(shard uint32) string { return authority.ShardKey(a.cfg.ArbiterName, root.Cluster, shard) },
-		TurnsKey: func(shard uint32) string { return authority.TurnsKey(a.cfg.ArbiterName, root.Cluster, shard) },
+		Key:      authority.ShardKey,
+		TurnsKey: authority.TurnsKey,
 	}
 }
 

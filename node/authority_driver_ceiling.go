@@ -74,7 +74,7 @@ func (a *authorityDriver) waitForTTL(ctx context.Context, r *leaderTerm, ttl tim
 	err := a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
 		current = m.Ceiling()
 		outage = ttl > current &&
-			(a.unreachable.Load() && !m.ArbiterReachable(now) || a.writes.Err() != nil || m.RootGone())
+			(a.unreachable.Load() && !m.ArbiterReachable(now) || a.writes.Err() != nil)
 		return outage || r.ctx.Err() != nil || a.ceiling.allows(m, ttl)
 	})
 	switch {

@@ -7,17 +7,9 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/state/runstore"
 )
-
-// createShards ensures that the shards exist. One node is enough, so only the owner does it.
-func (a *authorityDriver) createShards() {
-	for ; a.ctx.Err() == nil; a.pause(a.cfg.ElectionTimeout) {
-		if root, _ := a.root(); root.Owner.Node == a.cfg.Name && a.err() == nil && a.store.CreateShards(root) == nil {
-			return
-		}
-	}
-}
 
 // scanShards reads one shard per authority lease, so that status reports a lost one before a takeover
 // needs it. Only the owner does so.
@@ -29,7 +21,7 @@ func (a *authorityDriver) scanShards() {
 		}
 		next++
 		ctx, cancel := a.callContext()
-		_, err := a.store.Load(ctx, authority.ShardKey(a.cfg.ArbiterName, root.Cluster, next%root.Params.Shards.Count))
+		_, err := a.store.Load(ctx, authority.ShardKey(next%root.Params.Shards.Count))
 		cancel()
 		if errors.Is(err, arbiter.ErrDamaged) {
 			a.log.Error("a shard is lost; a takeover would end its leases", "err", err)
@@ -49,7 +41,6 @@ func (a *authorityDriver) enable() bool {
 		return false
 	}
 	a.loops.Go(a.run)
-	a.loops.Go(a.createShards)
 	a.loops.Go(a.scanShards)
 	a.loops.Go(a.probeWrites)
 	a.loops.Go(a.watchPause)
@@ -88,26 +79,26 @@ func (a *authorityDriver) awaitAdoption() {
 	}
 }
 
-// discoverCluster enables the arbiter and returns true if it has a root register.
+// discoverCluster enables the arbiter and returns true if a cluster has claimed it.
 func (a *authorityDriver) discoverCluster() (bool, error) {
 	ctx, cancel := a.callContext()
 	defer cancel()
-	reg, err := a.store.Load(ctx, a.key)
+	root, err := registers.LoadRoot(ctx, a.store)
 	if err != nil {
 		a.setState("waiting for the arbiter to check for an existing cluster: " + err.Error())
 		return false, err
 	}
-	if reg.Version > 0 {
+	if root.Claimed() {
 		a.enable()
 	}
-	return reg.Version > 0, nil
+	return root.Claimed(), nil
 }
 
 // probe makes a conditional write to this node's scratch register.
 func (a *authorityDriver) probe() {
 	ctx, cancel := a.callContext()
 	defer cancel()
-	key := a.cfg.ArbiterName + "/scratch/" + a.cfg.Name
+	key := "scratch/" + a.cfg.Name
 	reg, err := a.store.Load(ctx, key)
 	if err == nil {
 		ctx, cancel := a.callContext() // or an arbiter that needs over half of the limit would count as failing
@@ -150,7 +141,7 @@ func (a *authorityDriver) watchPause() {
 	for ; a.ctx.Err() == nil; a.pause(a.lease() / 5) {
 		if root, _ := a.root(); root.RunsLost != a.resumed.Load() {
 			ctx, cancel := a.callContext()
-			paused, err := runstore.Paused(ctx, a.cfg.Arbiter, a.cfg.ArbiterName, root.RunsLost)
+			paused, err := runstore.Paused(ctx, a.cfg.Arbiter, root.RunsLost)
 			if cancel(); err == nil {
 				if a.runsPaused.Store(paused); !paused {
 					a.resumed.Store(root.RunsLost)

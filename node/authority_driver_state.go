@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/fallback"
 	"github.com/coordd/coordd/internal/protocol/proof"
+	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases"
@@ -85,15 +86,6 @@ func (a *authorityDriver) checkSuccessor(successor directory.Peer) error {
 		"so a new leader might not serve; run coordd arbiter check", name)
 }
 
-// adoptionParams returns the parameters for the new root register while an adoption is pending.
-func (a *authorityDriver) adoptionParams() *authority.Params {
-	shards, ok := a.local.adopted()
-	if !ok || a.local.identity().HasArbiter {
-		return nil
-	}
-	return new(a.cfg.Authority.params(shards))
-}
-
 // epochConfig returns the current settings of a fallback epoch, or false if it has ended.
 func (a *authorityDriver) epochConfig(epoch uint32) (r fallback.EpochConfig, ok bool) {
 	a.view(func(m *authority.Machine, now clock.Instant) {
@@ -142,8 +134,8 @@ func (a *authorityDriver) nodeState() authority.NodeState {
 	f.Candidates = takeoverCandidates(g, f.Members)
 	if known {
 		f.Ceiling = a.ceilingFor(root, r)
-	} else if f.Adoption = a.adoptionParams(); f.Adoption != nil {
-		f.Ceiling = a.local.longestTTL()
+	} else if shards, ok := a.local.adopted(); ok && !self.HasArbiter {
+		f.Adoption, f.Ceiling = shards, a.local.longestTTL()
 	}
 	return f
 }
@@ -195,8 +187,7 @@ func (a *authorityDriver) notRaftError() error {
 
 func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthorityStatus {
 	s := &AuthorityStatus{
-		Name: a.cfg.ArbiterName, ShardUsage: shardUsage, RunsPaused: a.runsPaused.Load(),
-		Err: cmp.Or(a.err(), a.store.Err()),
+		ShardUsage: shardUsage, RunsPaused: a.runsPaused.Load(), Err: cmp.Or(a.err(), a.store.Err()),
 	}
 	a.view(func(m *authority.Machine, now clock.Instant) {
 		root, version, _ := m.Root()
@@ -220,9 +211,6 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 	}
 	if len(s.Arbiter.Stores) == 0 {
 		s.Arbiter.Stores = []arbiter.Health{s.Arbiter}
-	}
-	if s.WindowRemaining > 0 && a.rootGone() { // leases continue, so only the alert for an outage reports this
-		s.Arbiter.Reachable = false
 	}
 	s.Arbiter.RoundTrip = a.clientCalls.RoundTrip() // one slow call must not cause a warning
 	return s
@@ -263,18 +251,16 @@ func (a *authorityDriver) runArbiter() (arbiter.Store, error) {
 	if _, known := a.root(); !known {
 		return nil, errs.Errorf(leases.ErrUnavailable, "%s does not use its arbiter yet; see coordd status", a.cfg.Name)
 	}
-	return a.clientCalls.Limit(a.arbiter), nil
+	return a.clientCalls.Limit(a.cfg.Arbiter), nil
 }
 
-// lastRecovery reads the root register, because the cached one may be from a table that was just replaced.
+// lastRecovery returns the last recovery in the root register. It reads the register only after a failed read,
+// because a store that has been away may have been rolled back.
 func (a *authorityDriver) lastRecovery(ctx context.Context) (runstore.Recovery, error) {
-	reg, err := a.clientCalls.Limit(a.store).Load(ctx, a.key)
-	if err != nil {
-		return runstore.Recovery{}, err
-	}
-	root, err := authority.DecodeRoot(reg.Data)
-	if known, _ := a.root(); err == nil && root.Cluster != known.Cluster {
-		err = authority.ErrForeign
+	root, known := a.root()
+	err := a.err()
+	if err == nil && (!known || a.unreachable.Load()) {
+		root, err = registers.LoadRoot(ctx, a.clientCalls.Limit(a.store))
 	}
 	return runstore.Recovery{Epoch: root.RunsLost, AtMs: root.RecoveredAtMs}, err
 }

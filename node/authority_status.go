@@ -26,8 +26,7 @@ type Transition = authority.Transition
 
 // AuthorityStatus is a node's view of the root register and of its own authority.
 type AuthorityStatus struct {
-	Name            string // the cluster's name in the arbiter
-	Mode            Mode   // empty until the root register is read
+	Mode            Mode // empty until the root register is read
 	Epoch           uint32
 	Owner           string         // the member that last changed the root register
 	GraceDone       bool           // in fallback mode, new leases are granted
@@ -81,7 +80,7 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 	r := &s.root
 	p := &coorddv1.Authority{
 		Mode: string(r.Mode), Epoch: r.Epoch, RaftEpoch: r.RaftEpoch, Owner: r.Owner.Node, OwnerTerm: r.Owner.Term,
-		Name: s.Name, Sequence: s.Sequence,
+		ArbiterId: s.Arbiter.ID, AnyArbiterId: s.Arbiter.AnyID, Sequence: s.Sequence,
 		TakeoverCandidates: r.Candidates, TtlCeilingMs: uint32(r.CeilingMs), GraceDone: r.GraceDone,
 		GraceRemainingMs: uint32(s.GraceRemaining.Milliseconds()), Pinned: r.Pinned,
 		LeaseMs: uint32(r.Params.LeaseMs), MaxClockDrift: r.Params.MaxClockDrift,

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -28,7 +28,7 @@ type skewedCluster struct {
 func startSkewed(t *testing.T, offsets ...time.Duration) skewedCluster {
 	s := skewedCluster{offsets: make([]atomic.Int64, len(offsets))}
 	s.set(offsets...)
-	s.secured = startSecured(t, len(offsets), allowCerts, withArbiter(arbiter.NewMemory()), func(cfg *node.Config) {
+	s.secured = startSecured(t, len(offsets), allowCerts, withArbiter(setup.Memory(setup.Settings{})), func(cfg *node.Config) {
 		offset := &s.offsets[len(s.configs)]
 		nodehook.Set(cfg, nodehook.Hooks{Now: func() time.Time { return time.Now().Add(time.Duration(offset.Load())) }})
 		cfg.Metrics = nil

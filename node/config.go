@@ -21,7 +21,6 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/hostaddr"
 	"github.com/coordd/coordd/internal/nodehook"
-	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
@@ -142,17 +141,8 @@ type Config struct {
 	// Arbiter, if set, decides which node bootstraps the cluster and stores the leases when quorum
 	// is lost (docs/design/protocol.md). All members must use the same one. Nodes discover each
 	// other through it, so Bootstrap, FirstEpoch and Join are not needed, and the log may be in
-	// memory.
+	// memory. Use replicated.New with the ID from coordd arbiter init, or setup.Memory in tests.
 	Arbiter arbiter.Store
-	// ArbiterName distinguishes clusters that share an arbiter: 1 to 63 letters, digits, - and _
-	// (default "coordd").
-	ArbiterName string
-	// Temporary keeps the name of a cluster for a test or drill out of the arbiter's list. It then neither needs
-	// arbiter.AllowCluster nor makes others need it. Nothing protects it from a mistyped name or a deleted register.
-	Temporary bool
-	// Authority applies when this node bootstraps a cluster. An existing cluster keeps its
-	// settings.
-	Authority AuthorityConfig
 	// RebootstrapAfter is how long the Raft group may be leaderless in fallback mode before the
 	// remaining nodes form a new group (default 30 s).
 	RebootstrapAfter time.Duration
@@ -192,19 +182,6 @@ type Config struct {
 	hooks nodehook.Hooks
 
 	gossipKeys *gossip.Keyring // loaded from GossipKeyring
-}
-
-// AuthorityConfig holds the settings that are fixed when a cluster first uses an arbiter.
-type AuthorityConfig struct {
-	// Lease is the authority lease: how long an isolated leader keeps serving. It accounts for most
-	// of the takeover time. The range is 1 s to 1 min (default 5 s).
-	Lease time.Duration
-	// Shards is the layout of the lease table in the arbiter (default: leases.DefaultShards shards
-	// of leases.DefaultShardBytes).
-	Shards leases.Shards
-	// MinGracePeriod is the lowest TTL ceiling, and therefore the shortest grace period after a
-	// takeover that more than half of the voters do not survive (default 30 s).
-	MinGracePeriod time.Duration
 }
 
 func init() { nodehook.Set = func(c any, h nodehook.Hooks) { c.(*Config).hooks = h } }
@@ -299,14 +276,6 @@ func (c *Config) validateListeners(reject func(field, value, want string)) {
 }
 
 func (c *Config) validateAuthority(reject func(field, value, want string)) {
-	a := c.Authority
-	if !arbiter.ValidClusterName(c.ArbiterName) {
-		reject("--arbiter-name", c.ArbiterName, "1 to 63 letters, digits, - and _")
-	}
-	checkMillis(reject, "--authority-lease", a.Lease, authority.MinLease, authority.MaxLease)
-	checkRange(reject, "--shards", a.Shards.Count, 1, leases.MaxShards)
-	checkRange(reject, "--shard-bytes", a.Shards.Bytes, leases.MinShardBytes, leases.MaxShardBytes)
-	checkMillis(reject, "--min-grace-period", a.MinGracePeriod, leases.MinTTL, leases.MaxTTL)
 	if c.RunRetention < runs.MinRetention || c.RunRetention > 10*365*24*time.Hour {
 		reject("--run-retention", c.RunRetention.String(), "1h to 87600h")
 	}
@@ -330,11 +299,6 @@ func (c *Config) validateDomains(reject func(field, value, want string)) {
 }
 
 func (c *Config) setDefaults() {
-	c.ArbiterName = cmp.Or(c.ArbiterName, authority.DefaultName)
-	c.Authority.Lease = cmp.Or(c.Authority.Lease, authority.DefaultLease)
-	c.Authority.Shards.Count = cmp.Or(c.Authority.Shards.Count, leases.DefaultShards)
-	c.Authority.Shards.Bytes = cmp.Or(c.Authority.Shards.Bytes, leases.DefaultShardBytes)
-	c.Authority.MinGracePeriod = cmp.Or(c.Authority.MinGracePeriod, authority.DefaultCeiling)
 	c.RunRetention = cmp.Or(c.RunRetention, runs.DefaultRetention)
 	c.RebootstrapAfter = cmp.Or(c.RebootstrapAfter, DefaultRebootstrapAfter)
 	if c.AdminSocket == "" && c.DataDir != "" {

@@ -102,7 +102,7 @@ func (c *domainCluster) Silent() (silent []domains.Member) {
 func (c *domainCluster) DomainTTL() time.Duration {
 	root, known := c.driver.root()
 	if !known {
-		return timing.DomainTTL(c.cfg.MaxDelegatedTTL, c.cfg.Authority.Lease)
+		return timing.DomainTTL(c.cfg.MaxDelegatedTTL, authority.DefaultLease)
 	}
 	ttl := timing.DomainTTL(c.cfg.MaxDelegatedTTL, root.Params.Lease())
 	if root.Mode == authority.Fallback || !c.driver.arbiterUsable() { // the ceiling cannot rise

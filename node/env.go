@@ -7,7 +7,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
@@ -29,7 +28,6 @@ type env struct {
 	cpus    *cpu.Monitor
 	started clock.Instant
 
-	arbiter     arbiter.Store         // cfg.Arbiter with hedged calls
 	clientCalls *arbiterqueue.Limiter // for every arbiter call that a client causes, except writes of leases
 
 	certificate atomic.Pointer[transport.CertificateStatus] // at the last poll, or nil

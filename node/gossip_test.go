@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -87,11 +87,10 @@ func TestGossipFollowsRestartedMember(t *testing.T) {
 func TestGossipAnnouncesNewIDAfterRebootstrap(t *testing.T) {
 	tier.Require(t, tier.Integration)
 	t.Parallel()
-	store := arbiter.NewMemory()
+	store := setup.Memory(setup.Settings{Lease: time.Second, MinGracePeriod: leases.MinTTL})
 	begin := func(name string) *Node {
 		return startGossipNode(t, Config{
 			Name: name, Site: "site-" + name, Arbiter: store, RebootstrapAfter: time.Second,
-			Authority: AuthorityConfig{Lease: time.Second, MinGracePeriod: leases.MinTTL},
 		})
 	}
 	nodes := []*Node{begin("n1"), begin("n2"), begin("n3")}

@@ -106,7 +106,7 @@ func (mgr *lessorManager) notServing() error {
 	_, id := g.Raft.LeaderWithID()
 	leading := string(id) == mgr.local.identity().ServerID() || g.Raft.State() == raft.Leader
 	if mgr.driver.inUse() {
-		if err := mgr.driver.notRaftError(); err != nil && (id == "" || leading || !mgr.driver.rootGone()) {
+		if err := mgr.driver.notRaftError(); err != nil {
 			return err
 		}
 	}

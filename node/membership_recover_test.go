@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -158,13 +158,11 @@ func TestRecoverUnusedCluster(t *testing.T) {
 func TestRecoverWithAnArbiter(t *testing.T) {
 	t.Parallel()
 	configs := threeConfigs(t)[:2]
-	store := arbiter.NewMemory()
+	store := setup.Memory(setup.Settings{Lease: time.Second, MinGracePeriod: leases.MinTTL})
 	for i := range configs {
 		configs[i].Bootstrap, configs[i].Join = false, nil
 		configs[i].ElectionTimeout = 300 * time.Millisecond // well below the authority lease
-		configs[i].Arbiter, configs[i].Authority = store, node.AuthorityConfig{
-			Lease: time.Second, MinGracePeriod: leases.MinTTL,
-		}
+		configs[i].Arbiter = store
 	}
 	n := start(t, configs[0])
 	eventually(t, "the node serves from its log", func() bool { s := n.Status(); return s.Serving && s.Revision > 0 })

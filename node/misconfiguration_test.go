@@ -3,7 +3,6 @@ package node_test
 import (
 	"context"
 	"errors"
-	"fmt"
 	"os"
 	"slices"
 	"strings"
@@ -11,9 +10,9 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/pki"
-	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -53,7 +52,7 @@ func (s *secured) expire(nodes ...*node.Node) {
 
 func TestRunOutlastsAWrongPolicy(t *testing.T) {
 	t.Parallel()
-	s := startSecured(t, 3, allowCerts, withArbiter(arbiter.NewMemory()))
+	s := startSecured(t, 3, allowCerts, withArbiter(setup.Memory(setup.Settings{})))
 	follower, ctx := s.follower(), timeout(t)
 	c := s.dial(s.cert("job"), follower)
 	l := must(c.Acquire(ctx, "a"))
@@ -167,7 +166,7 @@ func TestDelegateHandsOverRightAfterItsCertificateExpires(t *testing.T) {
 func TestSiteTakesOverFromOneWithExpiredCertificates(t *testing.T) {
 	tier.Require(t, tier.Integration)
 	t.Parallel()
-	s := startSecured(t, 4, allowCerts, withArbiter(arbiter.NewMemory()))
+	s := startSecured(t, 4, allowCerts, withArbiter(setup.Memory(setup.Settings{})))
 	leader := slices.Index(s.nodes, serving(t, s.nodes))
 	s.awaitCandidates()
 	valid := s.nodes[leader^2]
@@ -183,9 +182,9 @@ func TestSiteTakesOverFromOneWithExpiredCertificates(t *testing.T) {
 	}
 }
 
-func TestMemberWithWrongArbiterFlagsHarmsNoJob(t *testing.T) {
+func TestMemberWithoutArbiterFlagsHarmsNoJob(t *testing.T) {
 	t.Parallel()
-	table, ctx := arbiter.NewMemory(), timeout(t)
+	table, ctx := setup.Memory(setup.Settings{}), timeout(t)
 	s := startSecured(t, 3, allowCerts, withArbiter(table))
 	leader, follower := serving(t, s.nodes), s.follower()
 	name := follower.Status().Node
@@ -193,26 +192,7 @@ func TestMemberWithWrongArbiterFlagsHarmsNoJob(t *testing.T) {
 	s.awaitCandidates()
 	stop(t, follower)
 
-	must(arbiter.AllowCluster(ctx, table, "staging"))
-	must(arbiter.AllowCluster(ctx, table, "unused"))
-	staging := start(t, node.Config{
-		Name: "other", Listen: "127.0.0.1:0", InMemory: true, TLS: s.member("other"),
-		Arbiter: table, ArbiterName: "staging",
-	})
-	serving(t, []*node.Node{staging})
-	for _, cfg.ArbiterName = range []string{"unused", "staging"} {
-		cfg.Arbiter = table
-		stray := start(t, cfg)
-		eventually(t, "the member refuses the arbiter name", func() bool {
-			if status := stray.Status(); !status.Cluster.IsZero() {
-				t.Fatalf("the member belongs to the cluster %q", cfg.ArbiterName)
-			}
-			return strings.Contains(fmt.Sprint(stray.Status().Authority.Err), "correct --arbiter-name")
-		})
-		stop(t, stray)
-	}
-
-	cfg.Arbiter, cfg.ArbiterName, cfg.Join = nil, "", []string{leader.Address()}
+	cfg.Join = []string{leader.Address()}
 	bare := start(t, cfg)
 	eventually(
 		t,
@@ -222,59 +202,6 @@ func TestMemberWithWrongArbiterFlagsHarmsNoJob(t *testing.T) {
 	c := s.dial(s.cert("job"), bare)
 	if _, _, err := c.RunOnce(ctx, "a", "key", func(context.Context, runs.Run) error { return nil }); err != nil {
 		t.Error(err)
-	}
-}
-
-// No member responds, as in a partition, and the address is new.
-func TestMistypedArbiterNameStartsNoSecondCluster(t *testing.T) {
-	t.Parallel()
-	table := arbiter.NewMemory()
-	named := func(name string) *node.Node {
-		cfg := node.Config{Name: "n1", Listen: "127.0.0.1:0", InMemory: true, Arbiter: table, ArbiterName: name}
-		cfg.Temporary = strings.HasPrefix(name, "test")
-		return start(t, cfg)
-	}
-	for _, name := range []string{"test1", "dev-billing", "test2"} {
-		stop(t, serving(t, []*node.Node{named(name)}))
-	}
-	if got := registers.Names(must(table.Keys(t.Context()))); !slices.Equal(got, []string{"dev-billing"}) {
-		t.Errorf("got %q, want no temporary cluster", got)
-	}
-	stray := named("dev-biling")
-	eventually(t, "the member refuses the name", func() bool {
-		status := stray.Status()
-		if !status.Cluster.IsZero() {
-			t.Fatal("the member has started a cluster")
-		}
-		return errors.Is(status.Authority.Err, arbiter.ErrNameUnknown)
-	})
-	must(arbiter.AllowCluster(t.Context(), table, "dev-biling"))
-	serving(t, []*node.Node{stray})
-}
-
-func TestRunningMemberRecordsItsNameInAWipedArbiter(t *testing.T) {
-	t.Parallel()
-	table := arbiter.NewMemory()
-	serving(t, []*node.Node{start(t, node.Config{Name: "n1", Listen: "127.0.0.1:0", InMemory: true, Arbiter: table})})
-	table.Delete(arbiter.InitKey)
-	table.Delete("coordd/root")
-	eventually(t, "the name is recorded", func() bool { return len(must(arbiter.Clusters(t.Context(), table))) == 1 })
-}
-
-func TestMemberWithDataReportsAMistypedArbiterName(t *testing.T) {
-	t.Parallel()
-	cfg := node.Config{Name: "n1", Listen: "127.0.0.1:0", Arbiter: arbiter.NewMemory()}
-	for _, cfg.ArbiterName = range []string{"staging", "billing"} {
-		cfg.DataDir = t.TempDir()
-		must(arbiter.AllowCluster(t.Context(), cfg.Arbiter, cfg.ArbiterName))
-		stop(t, serving(t, []*node.Node{start(t, cfg)}))
-	}
-	for _, cfg.ArbiterName = range []string{"staging", "biling"} {
-		n := start(t, cfg)
-		eventually(t, "the member names its cluster", func() bool {
-			return strings.Contains(fmt.Sprint(n.Status().Authority.Err), `belongs to the cluster "billing"`)
-		})
-		stop(t, n)
 	}
 }
 
@@ -295,21 +222,19 @@ func TestStatusWarnsOfDifferentFlagsAndARefusedCertificate(t *testing.T) {
 	})
 }
 
-func TestMemberWithDataAndAnotherClustersNameReportsNoArbiter(t *testing.T) {
+func TestMemberWithDataAndAnotherClustersArbiterReportsNoArbiter(t *testing.T) {
 	t.Parallel()
-	table, configs := arbiter.NewMemory(), map[string]node.Config{}
+	table, configs := setup.Memory(setup.Settings{}), map[string]node.Config{}
 	s := startSecured(t, 3, allowCerts, withArbiter(table), func(cfg *node.Config) {
 		cfg.InMemory, cfg.DataDir, cfg.Metrics = false, t.TempDir(), nil
 		configs[cfg.Name] = *cfg
 	})
 	leader, follower := serving(t, s.nodes), s.follower()
-	must(arbiter.AllowCluster(t.Context(), table, "staging"))
-	serving(t, []*node.Node{start(t, node.Config{
-		Name: "other", Listen: "127.0.0.1:0", InMemory: true, Arbiter: table, ArbiterName: "staging",
-	})})
+	staging := setup.Memory(setup.Settings{})
+	serving(t, []*node.Node{start(t, node.Config{Name: "x", Listen: "127.0.0.1:0", InMemory: true, Arbiter: staging})})
 	cfg := configs[follower.Status().Node]
 	stop(t, follower)
-	cfg.ArbiterName = "staging"
+	cfg.Arbiter = staging
 	stray := start(t, cfg)
 	eventually(t, "the member has read the arbiter", func() bool { return stray.Status().Authority.Err != nil })
 	eventually(t, "the leader reports the member", func() bool {

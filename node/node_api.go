@@ -85,10 +85,10 @@ func (n *Node) ForceFailback(ctx context.Context) (AuthorityChange, error) {
 }
 
 // Adopt adds the configured arbiter to a running cluster (N9). This node must be the leader. Every
-// voter must reach the arbiter, Config.ArbiterName must be unused there, and the current leases
+// voter must reach the arbiter, no other cluster may have claimed it, and the current leases
 // must fit in the shards.
-func (n *Node) Adopt(ctx context.Context, shards leases.Shards) (AuthorityChange, error) {
-	return n.authority.Adopt(ctx, shards)
+func (n *Node) Adopt(ctx context.Context) (AuthorityChange, error) {
+	return n.authority.Adopt(ctx)
 }
 
 // RaiseEpoch raises the cluster's epoch to at least to (N6). If to is 0, it only reports the epoch.

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/testing/leaks"
 	"github.com/coordd/coordd/internal/testing/ports"
@@ -252,7 +252,7 @@ func TestWaitReady(t *testing.T) {
 		t.Error("a closed node is ready, or has another error")
 	}
 
-	n := start(t, node.Config{Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Arbiter: arbiter.NewMemory()})
+	n := start(t, node.Config{Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Arbiter: setup.Memory(setup.Settings{})})
 	if err := n.WaitReady(t.Context()); err != nil {
 		t.Fatal(err)
 	}

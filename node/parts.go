@@ -5,7 +5,6 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/fsm"
-	"github.com/coordd/coordd/internal/hedge"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/internal/state/runstore"
@@ -86,10 +85,7 @@ func newParts(e *env) parts {
 		e.cfg.Network, e.gate.Certified = gatedNetwork{e.cfg.Network, e.gate}, p.authorizer.Certified
 	}
 	if e.cfg.Arbiter != nil {
-		p.driver, e.arbiter = new(authorityDriver), e.cfg.Arbiter
-		if _, hedged := e.arbiter.(replicatedArbiter); !hedged {
-			e.arbiter = hedge.New(e.arbiter)
-		}
+		p.driver = new(authorityDriver)
 	}
 	e.fsm, e.metrics = fsm.New(e.cfg.hooks.Rules, p.local.fail), newMetrics(e.clock, e.log, p.reporter.sharedStatus)
 	p.dir = directory.New(directory.Config{
@@ -172,9 +168,7 @@ func (p *parts) connect(e *env) {
 	*p.journal = journal{
 		env: e, driver: p.driver, syncer: p.syncer, lastStale: map[string]clock.Instant{},
 	}
-	*p.floors = floorKeeper{
-		env: e, dir: p.dir, local: p.local, driver: p.driver, tableID: newNonce(), caughtUp: make(chan struct{}),
-	}
+	*p.floors = floorKeeper{env: e, dir: p.dir, local: p.local, driver: p.driver, caughtUp: make(chan struct{})}
 	if p.driver != nil {
 		*p.driver = authorityDriver{
 			env: e, dir: p.dir, local: p.local, removed: p.removed, joiner: p.joiner, levels: p.levels,
@@ -183,7 +177,7 @@ func (p *parts) connect(e *env) {
 				p.floors.afterCatchUp(p.lessors.serveFallback),
 			},
 		}
-		p.driver.init(&p.floors.table)
+		p.driver.init()
 	}
 }
 
@@ -219,7 +213,7 @@ func (p *parts) newRunStore(e *env) *runstore.Store {
 		return p.driver.lastRecovery(ctx)
 	}
 	return runstore.New(e.ctx, runstore.Config{
-		Arbiter: registers, Cluster: e.cfg.ArbiterName, Leases: runLeases{p.router, p.lessors},
+		Arbiter: registers, Leases: runLeases{p.router, p.lessors},
 		Retention: e.cfg.RunRetention, Now: p.timeOfDay.now, Recovery: recovery, Rule: ruleOf,
 		Quota: func(ctx context.Context, lease string) *leases.Quota { return server.CallerOf(ctx).Quota(lease) },
 	})

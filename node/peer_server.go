@@ -42,7 +42,7 @@ type peerServer struct {
 	floors    *floorKeeper
 }
 
-// Floors returns the floors that have risen since the caller's last request.
+// Floors returns the floors of the arbiter's registers.
 func (p *peerServer) Floors(_ context.Context, req *peerv1.FloorsRequest) (*peerv1.FloorsResponse, error) {
 	return p.floors.serve(req), nil
 }

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -37,7 +38,7 @@ func startTenants(t *testing.T, percent int, store arbiter.Store) (*secured, *no
 
 func TestQuotasOfStreamsAndStoredData(t *testing.T) {
 	t.Parallel()
-	s, n, rules := startTenants(t, 1, arbiter.NewMemory())
+	s, n, rules := startTenants(t, 1, setup.Memory(setup.Settings{}))
 	type user struct {
 		name   string
 		client *client.Client
@@ -132,7 +133,7 @@ func TestFullQuotasDoNotHideEachOther(t *testing.T) {
 
 func TestSessionBeyondItsQuotaOnlyRenews(t *testing.T) {
 	t.Parallel()
-	s, n, _ := startTenants(t, 1, arbiter.NewMemory())
+	s, n, _ := startTenants(t, 1, setup.Memory(setup.Settings{}))
 	ctx, id := timeout(t), leases.NewID()
 	api := coorddv1.NewCoorddClient(s.grpc(s.cert("tenant"), n))
 	held := must(api.Acquire(ctx, &coorddv1.AcquireRequest{Name: "tenant/job", Session: id.String(), TtlMs: 30_000}))
@@ -201,7 +202,7 @@ func TestFloodOfRequestsDoesNotHarmAnotherRule(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s, n, _ := startTenants(t, 25, busyStore{arbiter.NewMemory(), make(chan struct{}, 50)})
+			s, n, _ := startTenants(t, 25, busyStore{setup.Memory(setup.Settings{}), make(chan struct{}, 50)})
 			other, creds := s.dial(s.cert("other"), n), s.cert("tenant")
 			held := must(other.Acquire(timeout(t), "other/held", client.WithTTL(5*time.Second)))
 			var running sync.WaitGroup

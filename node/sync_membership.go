@@ -31,17 +31,12 @@ func (sm *syncMembership) Hint(m identity.Member) { sm.dir.Hint(m) }
 
 func (sm *syncMembership) GossipSeeds() []string { return sm.dir.GossipAddresses() }
 
-// Arbiter returns the raw store, because registers.Store presents a damaged register as empty. The
-// prefix includes the cluster ID, because a new cluster with the same name starts its tokens over.
-func (sm *syncMembership) Arbiter() (arbiter.Store, string) {
+// Arbiter returns the raw store, because registers.Store presents a damaged register as empty.
+func (sm *syncMembership) Arbiter() arbiter.Store {
 	if !sm.driver.inUse() && (sm.cfg.Arbiter == nil || !sm.local.identity().HasArbiter) {
-		return nil, ""
+		return nil
 	}
-	cluster := sm.local.identity().Cluster
-	if root, known := sm.driver.root(); known {
-		cluster = root.Cluster
-	}
-	return sm.clientCalls.Limit(sm.arbiter), sm.cfg.ArbiterName + "/checkpoints/" + cluster.String() + "/"
+	return sm.clientCalls.Limit(sm.cfg.Arbiter)
 }
 
 // Paused implements statesync.Membership.

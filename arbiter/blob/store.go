@@ -63,9 +63,6 @@ func (s *Store) Close() {
 // Health summarizes the store's recent calls.
 func (s *Store) Health() arbiter.Health { return s.calls.Health() }
 
-// Plain returns true. See arbiter.IsPlain.
-func (s *Store) Plain() bool { return true }
-
 // Load implements arbiter.Store.
 func (s *Store) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	var found stored

@@ -77,7 +77,7 @@ func tableBilling(t *types.TableDescription) check.Finding {
 func tableProtection(t *types.TableDescription) check.Finding {
 	if !aws.ToBool(t.DeletionProtectionEnabled) {
 		return check.Warn(findingProtection,
-			"off: deleting the table would lose the cluster's state; run coordd arbiter create-table to enable it")
+			"off: deleting the table would lose the cluster's state; enable it in the table's settings")
 	}
 	return check.Pass(findingProtection, "on")
 }
@@ -105,7 +105,7 @@ func (s *Store) checkRecovery(ctx context.Context) check.Finding {
 	case err != nil:
 		return unchecked(findingRecovery, "dynamodb:DescribeContinuousBackups", err)
 	case !on:
-		return check.Warn(findingRecovery, "off; run coordd arbiter create-table to enable it")
+		return check.Warn(findingRecovery, "off; enable it in the table's settings")
 	}
 	return check.Pass(findingRecovery, "on")
 }

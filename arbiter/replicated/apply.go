@@ -1,9 +1,7 @@
 package replicated
 
 import (
-	"cmp"
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
@@ -16,7 +14,7 @@ import (
 
 // next returns the marker that makes the stores the set. That is the last one if it has the same stores.
 func (c *change) next(stores []*store) (marker, error) {
-	next := marker{Arbiter: cmp.Or(c.last.Arbiter, rand.Text()), Members: c.membersOf(stores)}
+	next := marker{Arbiter: c.last.Arbiter, Members: c.membersOf(stores)}
 	resume := len(stores) == len(c.last.Members) && shared(next.Members, c.last.Members) == len(stores)
 	markers := []marker{c.last}
 	for _, s := range stores {
@@ -91,7 +89,7 @@ func (c *change) rewriteAll(ctx context.Context, stores []*store) error {
 		}
 		keys, replicas = append(keys, more...), append(replicas, s.Replica)
 	}
-	set := New(replicas, nil)
+	set := New(c.last.Arbiter, replicas, nil)
 	defer set.Close()
 	defer set.Wait() // for the copies to a slower store
 	set.rules = c.rules

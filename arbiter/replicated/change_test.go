@@ -16,6 +16,7 @@ import (
 func TestContinueWithOneOfTwoStoresAndReturn(t *testing.T) {
 	run(t, []int{a, b}, func(l *lab) {
 		node, cutOff := l.client(a, b), l.replicas(a, b)
+		node.id = l.id(a)
 		other := l.open(cutOff)
 		l.must(l.put(other, "k", "before"))
 		other.Wait()
@@ -99,21 +100,15 @@ func TestFaultsInTwoStores(t *testing.T) {
 				rejected(l.remove(a, b, c), "register y: it is damaged in store B"+advice)
 				rejected(l.remove(b, a, c), "register x: it is damaged in store A"+advice)
 			}
-			for i := range l.sites {
-				l.sites[i].wipe()
-			}
-			l.must(l.init(a, b, c))
+			l.must(Recover(l.Context(), l.replicas(a, b, c), Options{}))
 			l.must(l.put(l.client(a, b, c), "y", "recovered"))
+			l.survivesAnyLoss("y", "recovered", a, b, c)
 		})
 	}
 }
 
 func TestRejectedChanges(t *testing.T) {
-	plain := func(l *lab, sites ...int) {
-		for _, i := range sites {
-			l.must(l.put(l.plain(i), "k", "plain"))
-		}
-	}
+	junk := func(l *lab, i int) { l.must(l.put(l.sites[i].store.Load(), "k", "junk")) }
 	for _, tt := range []struct {
 		want string
 		set  []int
@@ -121,20 +116,19 @@ func TestRejectedChanges(t *testing.T) {
 	}{
 		{"needs 1 to 3 stores", nil, func(l *lab) error { return l.init(a, b, c, d) }},
 		{"are the same store", nil, func(l *lab) error { return l.init(a, b, a) }},
-		{"both store A and store B have registers", nil, func(l *lab) error { plain(l, a, b); return l.init(a, b) }},
-		{"run coordd arbiter init", nil, func(l *lab) error { return l.add(b, a) }},
-		{"stop all members first", nil, func(l *lab) error {
-			plain(l, a)
-			time.AfterFunc(time.Second, func() { plain(l, a) })
-			return l.convert(a, b)
+		{"store B has registers but no marker", nil, func(l *lab) error { junk(l, b); return l.init(a, b) }},
+		{"do not belong to an arbiter", nil, func(l *lab) error { return l.add(b, a) }},
+		{"do not belong to arbiter 1", nil, func(l *lab) error {
+			return initSet(l.Context(), l.replicas(a), Options{ID: "1"})
 		}},
-		{"pass --convert", nil, func(l *lab) error { plain(l, a); return l.init(a, b) }},
+		{"do not belong to arbiter 1", []int{a}, func(l *lab) error {
+			return Add(l.Context(), l.replicas(a), l.replica(b), Options{ID: "1"})
+		}},
 		{"damaged in store B", []int{a, b}, func(l *lab) error {
 			l.must(l.sites[b].store.Load().CompareAndSwap(l.Context(), "k", 0, arbiter.Write{Data: []byte("junk")}))
 			return l.remove(a, b)
 		}},
-		{"no store holds a cluster", nil, func(l *lab) error { return l.convert(a, b) }},
-		{"stop all members, and run coordd arbiter init", []int{a, b, c}, func(l *lab) error {
+		{startOver, []int{a, b, c}, func(l *lab) error {
 			l.sites[a].wipe()
 			l.sites[b].wipe()
 			return l.add(a, b, c)
@@ -148,7 +142,7 @@ func TestRejectedChanges(t *testing.T) {
 		{"also has store C", []int{a, b, c}, func(l *lab) error { return l.init(a, b) }},
 		{"also has store B", []int{a, b}, func(l *lab) error { return l.add(c, a) }},
 		{"already has 3 stores", []int{a, b, c}, func(l *lab) error { return l.add(d, a, b, c) }},
-		{"must be empty", []int{a, b}, func(l *lab) error { plain(l, c); return l.add(c, a, b) }},
+		{"use an empty store", []int{a, b}, func(l *lab) error { junk(l, c); return l.add(c, a, b) }},
 		{"belongs to another arbiter", []int{a, b}, func(l *lab) error { l.must(l.init(c)); return l.add(c, a, b) }},
 		{
 			"belongs to another arbiter than", []int{a, b}, func(l *lab) error {
@@ -196,7 +190,7 @@ func TestDeclinedChangeChangesNothing(t *testing.T) {
 		}
 		o, ctx := Options{Confirm: func(Plan) error { return declined }}, l.Context()
 		for _, err := range []error{
-			Init(ctx, replicas[c:], o), Add(ctx, replicas[:c], replicas[c], o),
+			initSet(ctx, replicas[c:], o), Add(ctx, replicas[:c], replicas[c], o),
 			Remove(ctx, replicas[:b], replicas[b], o),
 		} {
 			if err != declined {
@@ -211,8 +205,8 @@ func TestDeclinedChangeChangesNothing(t *testing.T) {
 
 // Each command crashes before its nth write, for every n, and is then repeated.
 func TestInterruptedChangeCanBeRepeated(t *testing.T) {
-	all := func(ctx context.Context, r []Replica) error { return Init(ctx, r, Options{}) }
-	convert := func(ctx context.Context, r []Replica) error { return Init(ctx, r, Options{Convert: true}) }
+	all := func(ctx context.Context, r []Replica) error { return initSet(ctx, r, Options{}) }
+	rebuild := func(ctx context.Context, r []Replica) error { return Recover(ctx, r, Options{}) }
 	add := func(ctx context.Context, r []Replica) error { return Add(ctx, r[:c], r[c], Options{}) }
 	for name, tt := range map[string]struct {
 		before, after []int
@@ -220,7 +214,7 @@ func TestInterruptedChangeCanBeRepeated(t *testing.T) {
 		run           func(context.Context, []Replica) error
 	}{
 		"init":    {nil, []int{a, b, c}, nil, all},
-		"convert": {nil, []int{a, b, c}, func(l *lab) { l.must(l.put(l.plain(b), "k", "value")) }, convert},
+		"recover": {[]int{a, b, c}, []int{a, b, c}, func(l *lab) { l.sites[a].wipe(); l.sites[b].wipe() }, rebuild},
 		"add":     {[]int{a, b}, []int{a, b, c}, nil, add},
 		"replace": {[]int{a, b, c}, []int{a, b, c}, func(l *lab) { l.sites[c].wipe() }, add},
 		"remove": {[]int{a, b}, []int{b}, nil, func(ctx context.Context, r []Replica) error {
@@ -259,6 +253,9 @@ func TestInterruptedChangeCanBeRepeated(t *testing.T) {
 					if l.expect(l.client(tt.after...), "k", want); len(tt.after) == MaxStores {
 						l.survivesAnyLoss("k", want, tt.after...)
 					}
+					if name == "init" {
+						l.checkFirst()
+					}
 				})
 			}
 		})
@@ -266,7 +263,7 @@ func TestInterruptedChangeCanBeRepeated(t *testing.T) {
 }
 
 func TestConcurrentInitsMakeOneArbiter(t *testing.T) {
-	for i := range 30 {
+	for i := range 100 {
 		run(t, nil, func(l *lab) {
 			var wg sync.WaitGroup
 			for _, order := range [][]int{{a, b, c}, {c, b, a}} {
@@ -275,34 +272,45 @@ func TestConcurrentInitsMakeOneArbiter(t *testing.T) {
 			}
 			wg.Wait()
 			l.must(l.init(a, b, c))
-			l.survivesAnyLoss("k", "", a, b, c)
+			l.checkFirst()
 		})
 	}
 }
 
-func TestConversionKeepsRegistersAndStopsPlainNodes(t *testing.T) {
+func TestOnlyARecoveryGivesWipedStoresTheirIDAgain(t *testing.T) {
+	for _, set := range [][]int{{a}, {a, b, c}} {
+		run(t, set, func(l *lab) {
+			id := l.id(a)
+			if l.must(l.init(set...)); l.id(a) != id || !ValidID(id) {
+				t.Fatalf("a repeated Init changed the ID from %s to %s", id, l.id(a))
+			}
+			for _, i := range set {
+				l.sites[i].wipe()
+			}
+			l.must(l.init(set...))
+			s := New(id, l.replicas(set...), nil)
+			defer s.Close()
+			if _, err := l.get(s, "k"); !strings.Contains(fmt.Sprint(err), "belongs to arbiter "+l.id(a)) {
+				t.Errorf("got %v from another arbiter", err)
+			}
+			l.must(Recover(l.Context(), l.replicas(set...), Options{ID: id}))
+			l.expect(s, "first", "") // the other arbiter's registers are void
+		})
+	}
+}
+
+func TestPrefixesShareAStore(t *testing.T) {
 	run(t, nil, func(l *lab) {
-		forgotten := l.plain(a)
-		for i := range 3 {
-			l.must(l.put(forgotten, "k", fmt.Sprint(i)))
-		}
-		want, _ := l.sites[a].store.Load().Load(l.Context(), "k")
-		if string(want.Data) != "2" {
-			t.Fatalf("a plain arbiter stored %q", want.Data)
-		}
-		l.must(l.convert(a, b, c))
-		l.sites[a].down.Store(true)
-		if got, err := l.client(a, b, c).Load(l.Context(), "k"); err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
-			t.Errorf("got %v, %v, want %v", got, err, want)
-		}
-		l.sites[a].down.Store(false)
-		for _, key := range []string{"k", "new", "after a wipe"} {
-			if key == "after a wipe" {
-				l.sites[a].wipe()
-			}
-			if err := l.put(forgotten, key, "plain"); !errors.Is(err, arbiter.ErrUnreachable) {
-				t.Errorf("a node with one URL wrote %s: %v", key, err)
-			}
+		for _, prefix := range []string{"x", "", "xy"} {
+			replicas := l.replicas(a, b)
+			replicas[a].Prefix, replicas[b].Prefix = prefix, prefix
+			l.must(initSet(l.Context(), replicas[:b], Options{}))
+			s := l.open(replicas)
+			l.expect(s, "k", "")
+			l.must(l.put(s, "k", "of "+prefix))
+			l.must(Add(l.Context(), replicas[:b], replicas[b], Options{}))
+			l.must(Remove(l.Context(), replicas[b:], replicas[a], Options{}))
+			defer l.expect(s, "k", "of "+prefix)
 		}
 	})
 }
@@ -364,87 +372,6 @@ func TestUnfinishedAddShowsInHealth(t *testing.T) {
 		if h := health(); !h.Stores[b].Reachable {
 			t.Errorf("health:\n%s", describe(h))
 		}
-	})
-}
-
-// coordd arbiter create-table initializes a table as a plain arbiter, whatever it is used for later.
-func TestClusterNamesOutlastChangesOfInitializedTables(t *testing.T) {
-	for _, convert := range []bool{false, true} {
-		run(t, nil, func(l *lab) {
-			for _, i := range []int{a, b, c} {
-				_, err := arbiter.Initialize(l.Context(), l.plain(i))
-				l.must(err)
-			}
-			if convert {
-				l.must(l.put(l.plain(a), "k", "value"))
-				l.must(arbiter.MarkUsed(l.Context(), l.plain(a), "old"))
-				l.must(l.convert(a, b))
-			} else {
-				l.must(l.init(a, b))
-				l.must(arbiter.MarkUsed(l.Context(), l.client(a, b), "old"))
-			}
-			l.must(l.remove(a, b))
-			l.must(l.add(c, b))
-			l.must(l.remove(b, c))
-			_, err := arbiter.AllowCluster(l.Context(), l.client(c), "new")
-			l.must(err)
-			l.must(arbiter.CheckBootstrap(l.Context(), l.client(c), "new"))
-			if err := arbiter.CheckBootstrap(l.Context(), l.client(c), "old"); !errors.Is(err, arbiter.ErrNameUsed) {
-				t.Errorf("convert %v: got %v, want %v", convert, err, arbiter.ErrNameUsed)
-			}
-		})
-	}
-}
-
-// Someone deletes every item but the marker, so that the set still has a majority.
-func TestEmptiedSetStartsNoCluster(t *testing.T) {
-	for _, set := range [][]int{{a}, {a, b}, {a, b, c}} {
-		run(t, nil, func(l *lab) {
-			l.must(l.init(set...))
-			l.must(arbiter.CheckBootstrap(l.Context(), l.client(set...), "old"))
-			client := l.client(set...)
-			l.must(arbiter.MarkUsed(l.Context(), client, "old"))
-			client.Wait()
-			for _, i := range set {
-				l.sites[i].store.Load().Delete(arbiter.InitKey)
-			}
-			l.must(l.init(set...))
-			err := arbiter.CheckBootstrap(l.Context(), l.client(set...), "old")
-			if !errors.Is(err, arbiter.ErrNotInitialized) {
-				t.Errorf("%d stores: got %v, want %v", len(set), err, arbiter.ErrNotInitialized)
-			}
-		})
-	}
-}
-
-func TestInitRejectsATableThatOnlyNamesItsCluster(t *testing.T) {
-	run(t, nil, func(l *lab) {
-		l.must(arbiter.MarkUsed(l.Context(), l.plain(a), "old"))
-		if err := l.init(a, b); !errors.Is(err, ErrRejected) {
-			t.Errorf("got %v, want %v", err, ErrRejected)
-		}
-	})
-}
-
-func TestStoreThatMissedABootstrapStartsNoSecondCluster(t *testing.T) {
-	run(t, []int{a, b, c}, func(l *lab) {
-		all, client := l.client(a, b, c), l.client(a, b)
-		l.must(arbiter.MarkUsed(l.Context(), all, "other"))
-		all.Wait()
-		l.must(arbiter.MarkUsed(l.Context(), client, "old"))
-		client.Wait()
-		for _, i := range []int{a, b} {
-			l.sites[i].store.Load().Delete(arbiter.InitKey)
-		}
-		for _, reached := range [][]int{{a, c}, {a, b, c}} {
-			if arbiter.CheckBootstrap(l.Context(), l.client(reached...), "old") == nil {
-				t.Errorf("stores %v allow a bootstrap", reached)
-			}
-		}
-		if err := l.remove(a, b, c); !errors.Is(err, ErrRejected) {
-			t.Errorf("a removal returned %v, want %v", err, ErrRejected)
-		}
-		l.must(arbiter.MarkUsed(l.Context(), l.client(a, b, c), "old")) // as after a recovery
 	})
 }
 

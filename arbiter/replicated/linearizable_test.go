@@ -191,11 +191,12 @@ type scenario struct {
 }
 
 var scenarios = map[string]scenario{
-	"fixed": {[]int{a, b, c}, false, func(*history) {}},
-	"wipe":  {[]int{a, b, c}, false, func(h *history) { h.sites[a].wipe() }},
+	"fixed":               {[]int{a, b, c}, false, func(*history) {}},
+	"wipe":                {[]int{a, b, c}, false, func(h *history) { h.sites[a].wipe() }},
+	"wipe the only store": {[]int{a}, false, func(h *history) { time.Sleep(3 * time.Second); h.sites[a].wipe() }},
 	"foreign": {[]int{a, b, c}, false, func(h *history) {
 		other := []Replica{h.replica(d), {Store: arbiter.NewMemory()}}
-		h.must(Init(h.Context(), other, Options{}))
+		h.must(initSet(h.Context(), other, Options{}))
 		for range 20 { // with high ballots
 			h.must(h.put(h.open(other), "hot", "foreign"))
 		}

@@ -149,7 +149,7 @@ func (l *lab) replicas(sites ...int) (all []Replica) {
 func linkOf(r Replica) *link { return r.Store.(*link) }
 
 func (l *lab) open(replicas []Replica) *Store {
-	s := New(replicas, nil)
+	s := New(AnyID, replicas, nil)
 	s.rules = l.rules
 	l.Cleanup(s.Close)
 	return s
@@ -157,18 +157,32 @@ func (l *lab) open(replicas []Replica) *Store {
 
 func (l *lab) client(sites ...int) *Store { return l.open(l.replicas(sites...)) }
 
-// plain returns a client that uses site i without a marker.
-func (l *lab) plain(i int) *Store {
-	r := l.replica(i)
-	r.Plain = true
-	return l.open([]Replica{r})
+// initSet is Init with one register, whose data differs in each call.
+func initSet(ctx context.Context, replicas []Replica, o Options) error {
+	_, err := Init(ctx, replicas, map[string][]byte{"first": []byte(newID())}, o)
+	return err
 }
 
-func (l *lab) init(sites ...int) error { return Init(l.Context(), l.replicas(sites...), Options{}) }
-
-func (l *lab) convert(sites ...int) error {
-	return Init(l.Context(), l.replicas(sites...), Options{Convert: true})
+// id returns the ID of the arbiter that site i belongs to.
+func (l *lab) id(i int) string {
+	id, _, err := Peek(l.Context(), l.replica(i), "first")
+	l.must(err)
+	return id
 }
+
+// checkFirst checks that all three stores have the register from the same call of initSet.
+func (l *lab) checkFirst() {
+	l.Helper()
+	_, want, _ := Peek(l.Context(), l.replica(a), "first")
+	for _, i := range []int{b, c} {
+		if _, got, _ := Peek(l.Context(), l.replica(i), "first"); got.Version != 1 || got.Nonce != want.Nonce {
+			l.Fatalf("store %d has %v, want %v", i, got, want)
+		}
+	}
+	l.survivesAnyLoss("first", string(want.Data), a, b, c)
+}
+
+func (l *lab) init(sites ...int) error { return initSet(l.Context(), l.replicas(sites...), Options{}) }
 
 func (l *lab) add(i int, others ...int) error {
 	return Add(l.Context(), l.replicas(others...), l.replica(i), Options{rules: l.rules})

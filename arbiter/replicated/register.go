@@ -78,10 +78,10 @@ func (g *register) read(ctx context.Context) (proposal, error) {
 	g.roundTrip.Store(int64(time.Since(start)))
 	top := highest(records)
 	// A slower store may have shown an unfinished write last time. If it were completed only much later,
-	// it would restart the wait for a takeover. That must not restore an InitKey that quorum has left out.
+	// it would restart the wait for a takeover.
 	g.cache.with(g.key, func(e *entry) {
 		late := highest(e.in(set))
-		if late.compare(top) > 0 && late.Ballot.Generation == set.Generation && g.key != arbiter.InitKey {
+		if late.compare(top) > 0 && late.Ballot.Generation == set.Generation {
 			top = late
 		}
 	})
@@ -104,6 +104,13 @@ func (g *register) rewrite(ctx context.Context) (proposal, error) {
 // swap returns a confirmed value that either includes the write or rules it out.
 func (g *register) swap(ctx context.Context, from arbiter.Version, w arbiter.Write) (p proposal, err error) {
 	set, err := g.set(ctx)
+	for ; err == nil && len(set.Members) == 1; set, err = g.set(ctx) {
+		if p, err = g.swapMerged(ctx, set, from, w); !errors.Is(err, errRefused) {
+			return p, err
+		} else if p, err = g.load(ctx); err != nil || !p.matches(from, w) {
+			return p, err
+		}
+	}
 	if err == nil {
 		err = g.lock(ctx)
 	}
@@ -150,6 +157,43 @@ func (g *register) swap(ctx context.Context, from arbiter.Version, w arbiter.Wri
 			return p, err
 		}
 	}
+}
+
+// swapMerged is swap for a set of one store, which promises and accepts in one conditional write (P11). It returns
+// errRefused unless the cached value is the expected one. No request outlives the call, so a write that the store
+// rejects has a known outcome.
+func (g *register) swapMerged(
+	ctx context.Context, set marker, from arbiter.Version, w arbiter.Write,
+) (proposal, error) {
+	i := g.standsFor(set.Members[0])
+	if i < 0 {
+		return proposal{}, errRefused
+	}
+	a := acceptor{Store: g.Store, index: i, replica: g.replicas[i], set: set, key: g.key, merged: true}
+	limited, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	steps := 0
+	r, err := a.run(limited, func(r *record) (write bool, _ error) {
+		if steps++; !r.Accepted.matches(from, w) {
+			if steps == 1 { // a conflict must not report the cached value
+				return false, errRefused
+			}
+			return false, nil
+		}
+		if r.Accepted = r.Accepted.apply(w); g.rules.On(rules.MergedBallot) || !r.hasValue() {
+			r.Promised = ballot{Generation: set.Generation, Round: r.Promised.Round + 1, ID: rand.Uint64()}
+			r.Accepted.Ballot = r.Promised
+		}
+		return true, nil
+	})
+	if g.sent = g.sent || a.sent; err != nil && !g.current().same(set) {
+		err = errRefused
+	} else if err != nil && !errors.Is(err, errRefused) {
+		failures := make([]error, len(g.replicas))
+		failures[i] = err
+		err = g.failure(ctx, failures)
+	}
+	return r.Accepted, err
 }
 
 // prepare obtains promises for a new ballot, and returns the current value with that ballot (P1). A store

@@ -27,8 +27,19 @@ type Replica struct {
 	Store arbiter.Lister
 	Name  string // identifies the store to operators, such as "DynamoDB table coordd"; must hold no secret
 	Site  string // where the store runs; optional
-	// Plain lets an only store without a marker be the arbiter: calls pass through to it unchanged.
-	Plain bool
+	// Prefix, if not empty, separates this arbiter from others in the same store. It must not contain a slash.
+	Prefix string
+}
+
+// prefixMark starts the stored keys of an arbiter with a prefix. No key of a register starts with it.
+const prefixMark = "@"
+
+// storedKey returns the key under which the store has a register.
+func (r Replica) storedKey(key string) string {
+	if r.Prefix == "" {
+		return key
+	}
+	return prefixMark + r.Prefix + "/" + key
 }
 
 // replica calls one store, and tracks its marker and health. Time affects only the health.
@@ -63,14 +74,14 @@ func (r *replica) isNamed(m member) bool { return m.Name == r.Name }
 
 func (r *replica) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	start := time.Now()
-	reg, err := r.hedged.Load(ctx, key)
+	reg, err := r.hedged.Load(ctx, r.storedKey(key))
 	r.observe(ctx, &r.read, start, err)
 	return reg, err
 }
 
 func (r *replica) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
 	start := time.Now()
-	err := r.hedged.CompareAndSwap(ctx, key, from, w)
+	err := r.hedged.CompareAndSwap(ctx, r.storedKey(key), from, w)
 	r.observe(ctx, &r.write, start, err)
 	return err
 }

@@ -19,6 +19,7 @@ func TestRareSchedules(t *testing.T) {
 		"P7 a late write reaches a wiped store":    {rules.CreateEmpty, lateWriteToWipedStore},
 		"P8 a node has missed a change":            {rules.GenerationFence, nodeMissesChange},
 		"P9 a change follows an unfinished change": {rules.ChangeOverlaps, changeAfterUnfinishedChange},
+		"P11 a write interrupts a rewrite":         {rules.MergedBallot, writeDuringRewrite},
 	} {
 		t.Run(name, func(t *testing.T) {
 			for _, on := range []bool{true, false} {
@@ -116,5 +117,20 @@ func changeAfterUnfinishedChange(l *lab) bool {
 	interrupt()
 	_ = l.remove(a, b)
 	got, _ := l.get(l.client(a, b), "k")
+	return got == "new"
+}
+
+// A change rewrites a key of the only store, and a node writes it between P1 and P2.
+func writeDuringRewrite(l *lab) bool {
+	l.must(l.init(d))
+	l.must(l.put(l.client(d), "k", "old"))
+	g := register{Store: l.client(d), key: "k"}
+	l.expect(g.Store, "k", "old")
+	set, p, err := g.prepare(l.Context(), 1)
+	l.must(err)
+	l.must(l.put(l.client(d), "k", "new"))
+	l.expect(g.Store, "k", "new")
+	_ = g.accept(l.Context(), set, p)
+	got, _ := l.get(l.client(d), "k")
 	return got == "new"
 }

@@ -50,7 +50,7 @@ func newRoot() *cobra.Command {
 		servecmd.NewDev(), servecmd.NewServe(), admincmd.NewStatus(), statecmd.NewEvents(),
 		admincmd.NewTransferLeadership(), admincmd.NewRemove(), admincmd.NewGossip(), admincmd.NewCert())
 	cli.AddSection(root, "Failover and recovery",
-		admincmd.NewArbiter(servecmd.FindLocalMember), admincmd.NewAuthority(), admincmd.NewFailover(),
+		admincmd.NewArbiter(), admincmd.NewAuthority(), admincmd.NewFailover(),
 		admincmd.NewTakeover(), servecmd.NewRecover(), drillcmd.NewDrill())
 	root.AddCommand(admincmd.NewImport(), runcmd.NewCopyTo(), newVersion())
 	return cli.Setup(root)

@@ -19,11 +19,11 @@ import (
 	"github.com/coordd/coordd/internal/testing/ports"
 )
 
-func rootOf(table *fake.Table) fake.Item { return table.Get(authority.RootKey(cli.DefaultCluster)) }
+func rootOf(table *fake.Table) fake.Item { return table.Get(authority.RootKey) }
 
 func rootItem(data string) fake.Item {
 	return withChecksum(fake.Item{
-		fake.Key:  {"S": authority.RootKey(cli.DefaultCluster)},
+		fake.Key:  {"S": authority.RootKey},
 		"Version": {"N": "7"},
 		"Nonce":   {"S": strings.Repeat("ab", 16)},
 		"Value":   {"S": data},

@@ -11,7 +11,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -96,8 +96,7 @@ func ExampleClient_Run() {
 func ExampleClient_RunScheduled() {
 	n, err := node.New(node.Config{
 		Name: "n1", InMemory: true, Listen: "127.0.0.1:0", ElectionTimeout: 300 * time.Millisecond,
-		Arbiter:   arbiter.NewMemory(), // holds the run records
-		Authority: node.AuthorityConfig{Lease: 2 * time.Second},
+		Arbiter: setup.Memory(setup.Settings{Lease: 2 * time.Second}), // holds the run records
 	})
 	if err != nil {
 		log.Fatal(err)

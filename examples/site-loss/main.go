@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/replicated"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens/guard"
@@ -45,16 +46,18 @@ func run(out io.Writer) error {
 		{Name: "memory at azure", Site: "azure", Store: arbiter.NewMemory()},
 		{Name: "memory at gcp", Site: "gcp", Store: arbiter.NewMemory()},
 	}
-	if err := replicated.Init(ctx, stores, replicated.Options{}); err != nil {
+	// It runs coordd arbiter init once instead of this, and has the ID in its configuration.
+	info, err := setup.Init(ctx, stores, setup.Settings{}, replicated.Options{})
+	if err != nil {
 		return err
 	}
 	var aws, azure site
 	defer aws.close(awsUp)
-	if err := aws.start(awsUp, "aws", stores); err != nil {
+	if err := aws.start(awsUp, "aws", info.ID, stores); err != nil {
 		return err
 	}
 	defer azure.close(ctx)
-	if err := azure.start(ctx, "azure", stores); err != nil {
+	if err := azure.start(ctx, "azure", info.ID, stores); err != nil {
 		return err
 	}
 	report("cluster", "2 members in aws, 2 in azure; arbiter stores in aws, azure and gcp")

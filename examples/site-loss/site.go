@@ -19,14 +19,14 @@ type site struct {
 
 // start starts the site and waits until it is ready. The members find the cluster through the arbiter, or
 // bootstrap it. They are cut off from everything when up ends. Call close even if start fails.
-func (s *site) start(up context.Context, name string, stores []replicated.Replica) error {
+func (s *site) start(up context.Context, name, arbiterID string, stores []replicated.Replica) error {
 	stores = slices.Clone(stores)
 	for i := range stores {
 		stores[i].Store = store{stores[i].Store, up}
 	}
 	var addrs []string
 	for _, member := range []string{name + "-1", name + "-2"} {
-		arbiter := replicated.New(stores, nil)
+		arbiter := replicated.New(arbiterID, stores, nil)
 		s.arbiters = append(s.arbiters, arbiter)
 		n, err := node.New(node.Config{
 			Name: member, Site: name, InMemory: true, Listen: "127.0.0.1:0", Arbiter: arbiter, Network: network{up},

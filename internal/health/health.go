@@ -5,7 +5,6 @@ package health
 import (
 	"cmp"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -64,9 +63,6 @@ type member struct {
 	syncBlocked bool // it cannot sync until an unreachable member returns or is removed
 }
 
-// clusterCommand matches the commands that need a cluster's name.
-var clusterCommand = regexp.MustCompile(`coordd arbiter (check|recover|show)`)
-
 // Assess returns the verdict for one member's view. That member must be the serving one if any
 // responds, because a follower's view counts as an outage. Assess is a pure function.
 func Assess(c *coorddv1.ClusterStatus) *coorddv1.Verdict {
@@ -82,9 +78,6 @@ func Assess(c *coorddv1.ClusterStatus) *coorddv1.Verdict {
 		(*coorddv1.ArbiterHealth).GetUnused)
 	verdict := v.verdict()
 	verdict.Problems = append(verdict.Problems, v.warnings()...)
-	for _, p := range verdict.Problems { // most steps come from the stores, which do not know the name
-		p.NextStep = clusterCommand.ReplaceAllString(p.NextStep, "${0}"+authority.NameFlag(v.Authority.GetName()))
-	}
 	if v.granting {
 		verdict.Survival = v.survival()
 	}

@@ -52,6 +52,10 @@ func (v view) warnings() (problems []*coorddv1.Problem) {
 		add("other programs take the CPU of "+names+", so a failover may end leases",
 			"give each such member a higher CPU request, limit or priority, or move those programs")
 	}
+	if a := v.Authority; a.GetAnyArbiterId() && a.ArbiterId != "" {
+		add(v.Node+" accepts any arbiter, so jobs may repeat if the stores are wiped and initialized again",
+			"unless this is a trial, start the members with --arbiter-id "+a.ArbiterId)
+	}
 	if names, count := v.missingFromReads(); count > 1 {
 		add("jobs cannot restore their checkpoints without "+names,
 			"bring those members back, or start such a job with --restore any, which may repeat work")

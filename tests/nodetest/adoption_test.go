@@ -33,13 +33,13 @@ type progress struct {
 
 func (c *Cluster) progress(leader int) progress {
 	c.t.Helper()
-	reg, err := c.arbiter.Load(c.t.Context(), authority.RootKey("coordd"))
+	reg, err := c.arbiter.Load(c.t.Context(), authority.RootKey)
 	if err != nil {
 		c.t.Fatal(err)
 	}
 	s := c.Node(leader).Status()
 	return progress{
-		adopt: c.onDisks(table.KindAdopt), applied: s.Authority != nil, root: reg.Version,
+		adopt: c.onDisks(table.KindAdopt), applied: s.Authority != nil, root: reg.Version - 1,
 		bump: c.onDisks(table.KindBump), epoch: s.Epoch,
 	}
 }
@@ -142,11 +142,11 @@ var adoptionCrashes = []adoptionCrash{
 }
 
 // creation and update classify writes of the root register.
-func creation(call faulty.Call) bool { return rootSwap(call) && call.From == 0 }
-func update(call faulty.Call) bool   { return rootSwap(call) && call.From > 0 }
+func creation(call faulty.Call) bool { return rootSwap(call) && call.From == 1 }
+func update(call faulty.Call) bool   { return rootSwap(call) && call.From > 1 }
 
 func rootSwap(call faulty.Call) bool {
-	return call.Swap && call.Key == authority.RootKey("coordd")
+	return call.Swap && call.Key == authority.RootKey
 }
 
 // holdRoot injects a fault into the node's first matching write and its repeats, and blocks them until they time out.
@@ -208,7 +208,7 @@ func (d adoptionCrash) kill(c *Cluster) (leader int) {
 	ctx, cancel := context.WithCancel(context.Background())
 	result := make(chan error, 1)
 	go func() {
-		_, err := c.Node(leader).Adopt(ctx, c.cfg.Arbiter.Shards)
+		_, err := c.Node(leader).Adopt(ctx)
 		result <- err
 	}()
 	c.eventually("the adoption reaches step: "+d.name, func() bool { return len(result) > 0 || reached() })

@@ -60,16 +60,11 @@ func (c *Cluster) HealArbiter() {
 // Root returns the root register, or the zero Root if it does not exist.
 func (c *Cluster) Root() authority.Root {
 	c.t.Helper()
-	var reg arbiter.Register
-	if key := authority.RootKey("coordd"); len(c.stores) > 0 {
-		reg.Data = c.peek(key)
-	} else {
-		reg, _ = c.arbiter.Load(c.t.Context(), key)
-	}
-	if len(reg.Data) == 0 {
+	data := c.peek(authority.RootKey)
+	if len(data) == 0 {
 		return authority.Root{}
 	}
-	root, err := authority.DecodeRoot(reg.Data)
+	root, err := authority.DecodeRoot(data)
 	if err != nil {
 		c.t.Fatal(err)
 	}

@@ -5,18 +5,18 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node"
 )
 
 // arbiterConfig returns four nodes with an arbiter, a 2s authority lease and a 3s grace period.
 func arbiterConfig() Config {
 	return Config{
 		Nodes: 4, ElectionTimeout: 300 * time.Millisecond, RebootstrapAfter: 3 * time.Second,
-		Arbiter: &node.AuthorityConfig{
+		Arbiter: &setup.Settings{
 			Lease: 2 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: 3 * time.Second,
 		},
 	}
@@ -244,7 +244,7 @@ func (c *Cluster) adopt() {
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 		defer cancel()
-		change, err := n.Adopt(ctx, c.cfg.Arbiter.Shards)
+		change, err := n.Adopt(ctx)
 		c.Logf("%s adopts the arbiter: epoch %d, %v", c.Host(leader), change.Epoch, err)
 		if err != nil { // adoption needs every voter to be up
 			for i := range c.Size() {

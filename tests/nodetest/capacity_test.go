@@ -125,11 +125,11 @@ func (l *loadTest) enqueue(call faulty.Call, rate int) (time.Duration, bool) {
 	defer l.mu.Unlock()
 	wait := max(time.Until(l.free), 0) + time.Second/time.Duration(rate)
 	if l.throttle.Load() && wait > 100*time.Millisecond ||
-		l.failScratch.Load() && strings.Contains(call.Key, "/scratch/") {
+		l.failScratch.Load() && strings.Contains(call.Key, "scratch/") {
 		return 0, false
 	}
 	l.free = time.Now().Add(wait)
-	if call.Key == authority.RootKey("coordd") {
+	if call.Key == authority.RootKey {
 		l.used.rootWait = max(l.used.rootWait, wait)
 	}
 	return wait, true
@@ -461,7 +461,7 @@ func TestListsGiveWayToATakeover(t *testing.T) {
 		var callers sync.WaitGroup
 		for i := range c.Size() {
 			c.ArbiterLink(i).SetPlan(func(call faulty.Call) (none faulty.Fault) {
-				if strings.Contains(call.Key, "/runs/") {
+				if strings.Contains(call.Key, "runs/") {
 					listed.Add(1)
 				}
 				return none

@@ -21,6 +21,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/history"
@@ -49,7 +50,7 @@ type Config struct {
 	Log             *slog.Logger  // for the nodes; nil disables logging
 	// Arbiter, if not nil, adds an in-memory arbiter. Nodes then lose their data on each restart
 	// unless Disks is set.
-	Arbiter          *node.AuthorityConfig
+	Arbiter          *setup.Settings
 	Disks            bool
 	Unadopted        bool // bootstrap without the arbiter; implies Disks
 	RebootstrapAfter time.Duration
@@ -72,13 +73,14 @@ type Cluster struct {
 	True    clock.Clock       // true time, used in the history
 	History *history.Recorder // client requests and responses
 
-	t       testing.TB
-	cfg     Config
-	members []*member
-	arbiter *arbiter.Memory // nil if the arbiter is replicated
-	stores  []*Store
-	certs   string         // directory of the CA and the policy; empty without TLS
-	crashed sync.WaitGroup // crashed nodes that are still closing
+	t         testing.TB
+	cfg       Config
+	members   []*member
+	arbiterID string          // that starting nodes require
+	arbiter   *arbiter.Memory // the only store; nil with Config.Stores
+	stores    []*Store
+	certs     string         // directory of the CA and the policy; empty without TLS
+	crashed   sync.WaitGroup // crashed nodes that are still closing
 
 	mu         sync.Mutex // guards the fields below
 	clients    []*Client
@@ -94,7 +96,7 @@ type member struct {
 	disk        *disk
 	clock       *faulty.Clock
 	arbiterLink *faulty.Store  // nil without an arbiter
-	replicated  processArbiter // behind arbiterLink, with Config.Stores
+	replicated  processArbiter // behind arbiterLink with Config.Stores, and otherwise in front of it
 	tls         *transport.TLS // nil without Config.Policy
 
 	electionTimeout time.Duration // used at the next start
@@ -161,6 +163,7 @@ func newCluster(t testing.TB, cfg Config) *Cluster {
 		c.initStores()
 	} else if cfg.Arbiter != nil {
 		c.arbiter = arbiter.NewMemory()
+		c.arbiterID = c.initArbiter()
 		for _, m := range c.members {
 			m.arbiterLink = faulty.New(c.withLatency(c.arbiter))
 		}
@@ -227,10 +230,7 @@ func (c *Cluster) TryStart(i int) error {
 			m.disk = newDisk()
 			hooks.Storage = m.disk.mount(m.writes, c.cfg.LogWrite)
 		}
-		cfg.Arbiter, cfg.Authority, cfg.RebootstrapAfter = m.arbiterLink, *c.cfg.Arbiter, c.cfg.RebootstrapAfter
-		if len(c.stores) > 0 {
-			cfg.Arbiter = m.replicated.restart(c.Replicas(cfg.Site), m.arbiterLink)
-		}
+		cfg.Arbiter, cfg.RebootstrapAfter = c.openArbiter(m, cfg.Site), c.cfg.RebootstrapAfter
 		if !c.cfg.Unadopted {
 			cfg.Bootstrap, cfg.Join = false, nil
 		}

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/internal/protocol/authority"
@@ -69,7 +70,7 @@ func TestDelegatedNamesAreSafeUnderFaults(t *testing.T) {
 	var direct directCounts
 	explore(t, scenario{
 		config: Config{
-			ElectionTimeout: 500 * time.Millisecond, Disks: true, Arbiter: &node.AuthorityConfig{Lease: time.Second},
+			ElectionTimeout: 500 * time.Millisecond, Disks: true, Arbiter: &setup.Settings{Lease: time.Second},
 			Configure: func(c *node.Config) { c.MaxDelegatedTTL = ttl },
 		},
 		run: func(c *Cluster) {
@@ -443,7 +444,7 @@ func TestEmptyDomainStaysAvailableIfItsReleaseFails(t *testing.T) {
 // A grace period rejects the replacement, and outlasts the domain's leases.
 func TestPinnedDomainDoesNotMoveInGracePeriod(t *testing.T) {
 	once(t, Config{
-		Nodes: 5, Sites: []string{"a", "a", "a", "b", "c"}, Arbiter: &node.AuthorityConfig{}, Disks: true,
+		Nodes: 5, Sites: []string{"a", "a", "a", "b", "c"}, Arbiter: &setup.Settings{}, Disks: true,
 		RebootstrapAfter: time.Hour,
 		Configure:        func(c *node.Config) { c.DomainSites = map[string]string{"@jobs": "c"} },
 	}, func(c *Cluster) {

@@ -34,7 +34,7 @@ func (c *Cluster) deleteUnusedShard(root authority.Root, jobs []*Job) {
 	for used[shard] {
 		shard--
 	}
-	c.arbiter.Delete(authority.ShardKey("coordd", root.Cluster, shard))
+	c.arbiter.Delete(authority.ShardKey(shard))
 }
 
 // delayArbiter delays every node's arbiter calls by the result of delay.
@@ -57,7 +57,7 @@ func TestFailbackCostsNoLease(t *testing.T) {
 	slow := func(c *Cluster, _ []*Job) { c.delayArbiter(slowBy(1100 * time.Millisecond)) }
 	stall := func(c *Cluster, _ []*Job) {
 		c.delayArbiter(func(call faulty.Call) time.Duration {
-			if strings.HasSuffix(call.Key, "/shard/0063") && c.Root().Mode == authority.Importing {
+			if strings.HasSuffix(call.Key, "shard/0063") && c.Root().Mode == authority.Importing {
 				return time.Minute
 			}
 			return 0
@@ -148,7 +148,7 @@ func TestSlowArbiterAllowsBootstrapAndForcedFailback(t *testing.T) {
 		cfg := TwoSites()
 		cfg.BeforeStart = func(c *Cluster) {
 			c.delayArbiter(func(call faulty.Call) time.Duration {
-				if call.Swap && strings.Contains(call.Key, "/shard/") {
+				if call.Swap && strings.Contains(call.Key, "shard/") {
 					return time.Duration(delay.Load())
 				}
 				return 0

@@ -8,10 +8,22 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 )
+
+// overwrite replaces a register's data.
+func (c *Cluster) overwrite(key string, data []byte) {
+	s := replicated.New(c.arbiterID, c.Replicas(""), nil)
+	defer s.Close()
+	reg, _ := s.Load(c.t.Context(), key)
+	w := arbiter.Write{Nonce: arbiter.NewNonce(), Data: data}
+	if err := s.CompareAndSwap(c.t.Context(), key, reg.Version, w); err != nil {
+		c.t.Fatal(err)
+	}
+}
 
 func TestForeignRootIsReportedAndPreserved(t *testing.T) {
 	for name, tt := range map[string]struct {
@@ -32,11 +44,7 @@ func TestForeignRootIsReportedAndPreserved(t *testing.T) {
 				cfg := arbiterConfig()
 				cfg.Nodes = 1
 				c := newCluster(t, cfg)
-				key := authority.RootKey("coordd")
-				if err := c.arbiter.CompareAndSwap(t.Context(), key, 0,
-					arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte(tt.data)}); err != nil {
-					t.Fatal(err)
-				}
+				c.overwrite(authority.RootKey, []byte(tt.data))
 				c.Start(0)
 				time.Sleep(time.Minute)
 				s := c.Node(0).Status()
@@ -44,15 +52,14 @@ func TestForeignRootIsReportedAndPreserved(t *testing.T) {
 					t.Errorf("serving = %v, state %q; want not serving and a state containing %q",
 						s.Serving, s.State, tt.want)
 				}
-				if advice := "use a different cluster name or arbiter table"; !strings.Contains(s.State, advice) {
+				if advice := "check --arbiter and --arbiter-id"; !strings.Contains(s.State, advice) {
 					t.Errorf("state %q does not contain %q", s.State, advice)
 				}
 				if s.Authority == nil || !errors.Is(s.Authority.Err, tt.kind) {
 					t.Errorf("authority: %+v, want an error that matches %v", s.Authority, tt.kind)
 				}
-				if reg, err := c.arbiter.Load(t.Context(), key); err != nil || reg.Version != 1 ||
-					!bytes.Equal(reg.Data, []byte(tt.data)) {
-					t.Errorf("the register was changed: version %d, %q, %v", reg.Version, reg.Data, err)
+				if got := c.peek(authority.RootKey); string(got) != tt.data {
+					t.Errorf("the register was changed to %q", got)
 				}
 			})
 		})
@@ -73,17 +80,13 @@ func TestAdoptionRejectsAnotherClustersRoot(t *testing.T) {
 				Shards: leases.Shards{Count: 8, Bytes: 4096}, MinGraceMs: 30_000,
 			},
 		}
-		key, data := authority.RootKey("coordd"), root.Encode()
-		if err := c.arbiter.CompareAndSwap(t.Context(), key, 0,
-			arbiter.Write{Nonce: arbiter.NewNonce(), Data: data}); err != nil {
-			t.Fatal(err)
-		}
-		_, err := c.Node(c.Leader()).Adopt(t.Context(), c.cfg.Arbiter.Shards)
+		c.overwrite(authority.RootKey, root.Encode())
+		_, err := c.Node(c.Leader()).Adopt(t.Context())
 		if !errors.Is(err, leases.ErrInvalid) || !strings.Contains(err.Error(), root.Cluster.String()) {
 			t.Errorf("got %v, want ErrInvalid that mentions cluster %v", err, root.Cluster)
 		}
-		if reg, _ := c.arbiter.Load(t.Context(), key); reg.Version != 1 || !bytes.Equal(reg.Data, data) {
-			t.Errorf("the register was changed to %q", reg.Data)
+		if got := c.peek(authority.RootKey); !bytes.Equal(got, root.Encode()) {
+			t.Errorf("the register was changed to %q", got)
 		}
 		c.waitGrantable("as before")
 	})

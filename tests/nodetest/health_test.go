@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/health"
@@ -297,7 +298,7 @@ func TestHandoverReportsPauseThatClientsSee(t *testing.T) {
 		{authority.MaxLease, 0}, // followers read the root register long after the change
 	} {
 		bubble.Test(t, func(t *testing.T) {
-			c := New(t, Config{Arbiter: &node.AuthorityConfig{Lease: s.lease}, ArbiterRoundTrip: s.roundTrip})
+			c := New(t, Config{Arbiter: &setup.Settings{Lease: s.lease}, ArbiterRoundTrip: s.roundTrip})
 			leader := c.Leader()
 			time.Sleep(leases.AddDrift(s.lease))
 			for _, to := range []string{"fallback", "raft"} {
@@ -368,13 +369,13 @@ func TestUngrantableTTLIsExplained(t *testing.T) {
 
 func TestClientWarnsOnceAboutShortTTL(t *testing.T) {
 	for _, s := range []struct {
-		arbiter *node.AuthorityConfig
+		arbiter *setup.Settings
 		ttl     time.Duration
 		want    int
 	}{
 		{nil, leases.MinTTL, 0},
-		{&node.AuthorityConfig{}, leases.DefaultTTL, 0},
-		{&node.AuthorityConfig{}, authority.DefaultLease, 1},
+		{&setup.Settings{}, leases.DefaultTTL, 0},
+		{&setup.Settings{}, authority.DefaultLease, 1},
 	} {
 		bubble.Test(t, func(t *testing.T) {
 			c := New(t, Config{Nodes: 1, Arbiter: s.arbiter})

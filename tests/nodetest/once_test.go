@@ -1,7 +1,6 @@
 package nodetest
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"log"
@@ -13,7 +12,6 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
-	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
@@ -114,7 +112,7 @@ func TestWorkThatReturnsNilUnderAValidLeaseIsCompleted(t *testing.T) {
 
 func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
 	race.SkipSlow(t)
-	for _, lost := range []string{"coordd/", "/shard/0000"} {
+	for _, lost := range []string{"", "shard/0000"} {
 		bubble.Test(t, func(t *testing.T) {
 			c := New(t, arbiterConfig())
 			worker, closeWorker := c.dialWorker()
@@ -128,7 +126,7 @@ func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
 				}
 			}
 			once("monday", true, nil)
-			time.Sleep(3 * time.Second) // the shards are created in the background
+			saved := c.Root()
 
 			// The leader has not noticed the loss yet, and still confirms the lease.
 			l, err := worker.Acquire(t.Context(), "billing", client.WithTTL(3*time.Second))
@@ -146,12 +144,8 @@ func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
 			}
 			l.Release(c.within(time.Second))
 
-			r := registers.Recovery{Store: c.arbiter, Name: "coordd"}
-			_, err = r.Plan(t.Context(), time.Now())
-			if err := cmp.Or(err, r.Apply(t.Context())); err != nil {
-				t.Fatal(err)
-			}
-			if lost == "/shard/0000" { // its record is intact
+			c.recoverArbiter(saved)
+			if lost == "shard/0000" { // its record is intact
 				once("monday", false, nil)
 			} else {
 				once("monday", false, runs.ErrPaused)

@@ -14,7 +14,6 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node"
 )
 
 // siteLoad is a job and a probing client at one site.
@@ -252,7 +251,7 @@ func TestInheritedWindowAdmitsNodesAndDomains(t *testing.T) {
 	race.SkipSlow(t)
 	cfg := TwoSites()
 	cfg.Spare, cfg.Sites = 1, append(cfg.Sites, "b")
-	cfg.Configure = func(c *node.Config) { c.Authority.MinGracePeriod = leases.DefaultTTL }
+	cfg.Arbiter.MinGracePeriod = leases.DefaultTTL
 	explore(t, scenario{config: cfg, cost: 10, run: func(c *Cluster) {
 		jobs := []*Job{c.StartJob("job", ClientConfig{}), c.StartJob("@old/job", ClientConfig{})}
 		time.Sleep(authority.DefaultLease)
@@ -275,7 +274,7 @@ func TestHealthyClusterSendsNoHeartbeats(t *testing.T) {
 		var calls atomic.Int64
 		for i := range c.Size() {
 			c.ArbiterLink(i).SetPlan(func(call faulty.Call) faulty.Fault {
-				if strings.Contains(call.Key, "/heartbeat/") {
+				if strings.Contains(call.Key, "heartbeat/") {
 					calls.Add(1)
 				}
 				return faulty.Fault{}

@@ -99,7 +99,7 @@ func TestPublicTokenIsNotACredential(t *testing.T) {
 		check("raft-only")
 
 		c.eventually("the arbiter is adopted", func() bool {
-			_, err := c.Node(c.Leader()).Adopt(ctx, leases.Shards{Count: 4, Bytes: 4096})
+			_, err := c.Node(c.Leader()).Adopt(ctx)
 			return err == nil
 		})
 		time.Sleep(time.Second)

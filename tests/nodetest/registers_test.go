@@ -1,12 +1,15 @@
 package nodetest
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
@@ -20,27 +23,16 @@ import (
 func TestRecoveryAfterRootIsDeleted(t *testing.T) {
 	large(t)
 	race.SkipSlow(t)
-	for name, tt := range map[string]struct {
-		keys     []string
-		restarts int
-		disks    bool
-	}{
-		"all memory lost":           {[]string{"root"}, 4, false},
-		"with disks":                {[]string{"root"}, 2, true},
-		"backup lost while running": {[]string{"root", "backup"}, 1, false},
-	} {
+	for name, disks := range map[string]bool{"all memory lost": false, "with disks": true} {
 		t.Run(name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
 				cfg := arbiterConfig()
-				cfg.Disks = tt.disks
+				cfg.Disks = disks
 				c := New(t, cfg)
-				kept, lost := c.mustAcquire("keeper", "kept", 15*time.Second), c.mustAcquire("loser",
-					"lost", time.Second)
-				for _, key := range tt.keys {
-					c.arbiter.Delete("coordd/" + key)
-				}
+				lost, saved := c.mustAcquire("loser", "lost", time.Second), c.Root()
+				c.arbiter.Delete(authority.RootKey)
 				time.Sleep(time.Second)
-				for i := range tt.restarts {
+				for i := range c.Size() {
 					c.Crash(i)
 					c.Start(i)
 				}
@@ -52,32 +44,32 @@ func TestRecoveryAfterRootIsDeleted(t *testing.T) {
 							s.Node, s.Serving, s.Authority.Err)
 					}
 				}
-				c.recoverRegisters(15 * time.Second)
+				c.recoverArbiter(saved)
 				if next := c.mustAcquire("next", "lost", 3*time.Second); next.Token() <= lost.Token() {
 					t.Errorf("got token %v after %v", next.Token(), lost.Token())
 				}
 				c.WaitMode(authority.Raft)
 				c.WaitVoters()
-				if err := kept.Err(); err != nil {
-					t.Errorf("a lease that outlasts the outage was lost: %v", err)
-				}
 			})
 		})
 	}
 }
 
-// A cluster that shares a deleted table finds it empty once another cluster's operator has recreated it (V33).
+// A script initializes the wiped table again, which changes nothing: the arbiter is down.
 func TestJobsOutlastAnEmptyTable(t *testing.T) {
 	race.SkipSlow(t)
 	explore(t, scenario{config: TwoSites(), cost: 10, oneStore: true, run: func(c *Cluster) {
 		jobs := slices.Concat(c.startJobs("a", 2), c.startJobs("b", 2))
 		time.Sleep(c.between(5*time.Second, 10*time.Second))
 		backuptest.Backup{}.Restore(c.arbiter, "")
+		if c.cfg.Seed%2 == 0 {
+			c.initArbiter()
+		}
 		time.Sleep(2 * leases.DefaultTTL)
 		_, other := c.LeaderSite()
 		c.startSiteLoad(other).grant(time.Second)
 		if v := c.verdict(); v.Health != health.Degraded ||
-			!strings.Contains(v.Problems[0].NextStep, "recover, and restart no member") {
+			!strings.Contains(v.Problems[0].NextStep, "coordd arbiter recover") {
 			c.Violationf("got %v, want a degraded cluster that needs a recovery", v)
 		}
 		leader := c.Leader()
@@ -88,8 +80,6 @@ func TestJobsOutlastAnEmptyTable(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		c.Resume(leader)
 		time.Sleep(leases.DefaultTTL)
-		c.recoverRegisters(authority.DefaultCeiling)
-		c.WaitMode(authority.Raft)
 		c.t.Logf("job headroom %v", c.CheckJobs(jobs...))
 	}})
 }
@@ -108,25 +98,37 @@ func TestEmptyTableRestoresNoStaleCheckpoint(t *testing.T) {
 		c.KillSite("aws")
 		c.WaitMode(authority.Raft)
 		time.Sleep(leases.DefaultTTL)
+		saved := c.Root()
 		backuptest.Backup{}.Restore(c.arbiter, "")
 		for _, when := range []string{"before", "after"} {
 			if got, err := c.get(2, true, 5*time.Second); err == nil && got.Complete {
 				c.Violationf("%s a recovery: got a complete read of %+v", when, got.View.Winner)
 			}
-			c.recoverRegisters(authority.DefaultCeiling)
+			c.recoverArbiter(saved)
 			c.WaitMode(authority.Raft)
 		}
 	})
 }
 
-// recoverRegisters runs a recovery, and waits for the takeover that follows.
-func (c *Cluster) recoverRegisters(maxTTL time.Duration) {
-	r := registers.Recovery{Store: c.arbiter, Name: "coordd", Known: authority.Root{CeilingMs: maxTTL.Milliseconds()}}
-	if _, err := r.Plan(c.t.Context(), time.Now()); err != nil {
+// recoverArbiter stops the nodes, recovers the arbiter, starts them, and waits for the takeover that follows.
+func (c *Cluster) recoverArbiter(saved authority.Root) {
+	var stopped []int
+	for i := range c.Size() {
+		if c.Node(i) != nil {
+			c.Crash(i)
+			stopped = append(stopped, i)
+		}
+	}
+	r := registers.Recovery{Copies: []arbiter.Register{{Data: saved.Encode()}, {Data: c.peek(authority.RootKey)}}}
+	ctx, s := c.t.Context(), replicated.New(c.arbiterID, c.Replicas(""), nil)
+	defer s.Close()
+	_, err := r.Plan(time.Now())
+	err = cmp.Or(err, replicated.Recover(ctx, c.Replicas(""), replicated.Options{ID: c.arbiterID}), r.Apply(ctx, s))
+	if err != nil {
 		c.t.Fatal(err)
 	}
-	if err := r.Apply(c.t.Context()); err != nil {
-		c.t.Fatal(err)
+	for _, i := range stopped {
+		c.Start(i)
 	}
 	c.WaitMode(authority.Fallback)
 }
@@ -136,10 +138,10 @@ func TestLostShardDoesNotEndLeasesInOtherShards(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		c := New(t, arbiterConfig())
 		kept := c.mustAcquire("keeper", "kept", 10*time.Second)
-		time.Sleep(3 * time.Second) // the shards are created in the background
+		time.Sleep(3 * time.Second)
 		root := c.Root()
 		other := (root.Params.Shards.Of("kept") + 1) % root.Params.Shards.Count
-		c.arbiter.Delete(authority.ShardKey("coordd", root.Cluster, other))
+		c.arbiter.Delete(authority.ShardKey(other))
 		c.Partition([]string{c.Host(0), c.Host(1)}, []string{c.Host(2), c.Host(3)})
 		c.WaitMode(authority.Fallback)
 		c.HealAll()

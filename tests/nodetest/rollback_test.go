@@ -43,6 +43,7 @@ func TestRestoredTableRepeatsNoKeyAfterEveryMemberRestarts(t *testing.T) {
 			c.Start(i)
 		}
 		backup.Restore(c.arbiter, "")
+		time.Sleep(cfg.Arbiter.Lease / 5) // for the next read of the root register
 		if ran, err := once(); ran || err == nil {
 			t.Errorf("got %v, %v, want an error", ran, err)
 		}
@@ -59,9 +60,9 @@ func TestOldTableStopsServingWhenItsMembersMeetARecoveredOne(t *testing.T) {
 		root := c.WaitMode(authority.Fallback)
 
 		table := arbiter.NewMemory()
-		r := registers.Recovery{Store: table, Name: "coordd", Known: root}
+		r := registers.Recovery{Known: root}
 		r.Known.Candidates = root.Candidates[2:]
-		if _, err := r.Plan(t.Context(), time.Now()); cmp.Or(err, r.Apply(t.Context())) != nil {
+		if _, err := r.Plan(time.Now()); cmp.Or(err, r.Apply(t.Context(), table)) != nil {
 			t.Fatal("the recovery failed", err)
 		}
 		c.cfg.Configure = func(cfg *node.Config) { cfg.Arbiter = table }
@@ -77,7 +78,7 @@ func TestOldTableStopsServingWhenItsMembersMeetARecoveredOne(t *testing.T) {
 		c.HealAll()
 		time.Sleep(5 * root.Params.Lease())
 		for _, i := range old {
-			if s := c.Node(i).Status(); s.Serving || !strings.Contains(fmt.Sprint(s.Authority.Err), "another table") {
+			if s := c.Node(i).Status(); s.Serving || !strings.Contains(fmt.Sprint(s.Authority.Err), "rolled back") {
 				t.Errorf("%s: serving = %v, error %v", s.Node, s.Serving, s.Authority.Err)
 			}
 		}

@@ -4,15 +4,15 @@ import (
 	"context"
 	"time"
 
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/faulty"
-	"github.com/coordd/coordd/node"
 )
 
 // TwoSites returns a cluster with the production defaults: nodes 0 and 1 at site "a", and nodes 2
 // and 3 at site "b". A round trip takes 80 ms between the sites and 20 ms to the arbiter.
 func TwoSites() Config {
 	return Config{
-		Nodes: 4, Sites: []string{"a", "a", "b", "b"}, Arbiter: &node.AuthorityConfig{}, Disks: true,
+		Nodes: 4, Sites: []string{"a", "a", "b", "b"}, Arbiter: &setup.Settings{}, Disks: true,
 		SiteRoundTrip: 80 * time.Millisecond, ArbiterRoundTrip: 20 * time.Millisecond,
 	}
 }

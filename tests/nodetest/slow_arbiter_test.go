@@ -197,7 +197,7 @@ func TestMemberWithASlowLinkLeavesRenewalsToTheOthers(t *testing.T) {
 		l.hold(100, 10, leases.DefaultTTL, slow)
 		var writes atomic.Int64
 		c.ArbiterLink(slow).SetPlan(func(call faulty.Call) faulty.Fault {
-			if call.Swap && strings.Contains(call.Key, "/shard") {
+			if call.Swap && strings.Contains(call.Key, "shard") {
 				writes.Add(1)
 			}
 			return faulty.Fault{Before: faulty.Delay(c.True, 1200*time.Millisecond)}

@@ -19,23 +19,25 @@ var Steps = []string{
 // Step classifies an arbiter request by comparing it with the store's current contents.
 func Step(ctx context.Context, store arbiter.Store, call faulty.Call) string {
 	before, err := store.Load(ctx, call.Key)
-	switch shard := strings.Contains(call.Key, "/shard/"); {
+	switch shard := strings.Contains(call.Key, "shard/"); {
 	case err != nil:
 		return "unknown"
-	case strings.Contains(call.Key, "/heartbeat/"):
+	case strings.Contains(call.Key, "heartbeat/"):
 		return "heartbeat"
-	case strings.Contains(call.Key, "/turns/"):
+	case strings.Contains(call.Key, "turns/"):
 		return "turns"
 	case shard && !call.Swap:
 		return "read shard"
+	case call.Key == "replicated/marker":
+		return "read marker"
 	case !call.Swap:
 		return "read root"
 	case shard:
-		return stepOfShard(before.Data, call.Write.Data)
-	case call.From == 0:
+		return stepOfShard(value(before.Data), value(call.Write.Data))
+	case call.Key == authority.RootKey && call.From == 1:
 		return "bootstrap"
 	}
-	return stepOfRoot(before.Data, call.Write.Data)
+	return stepOfRoot(value(before.Data), value(call.Write.Data))
 }
 
 func stepOfShard(before, after []byte) string {

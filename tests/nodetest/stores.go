@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"math/rand/v2"
 	"slices"
 	"sync/atomic"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/replicated"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/faulty"
 )
 
@@ -99,6 +101,9 @@ func (l storeLink) Keys(ctx context.Context) ([]string, error) { return l.data.L
 
 // Replicas returns the stores as seen from a site.
 func (c *Cluster) Replicas(site string) (replicas []replicated.Replica) {
+	if c.arbiter != nil {
+		return []replicated.Replica{{Store: c.arbiter, Name: "memory"}}
+	}
 	for _, s := range c.stores {
 		replicas = append(replicas,
 			replicated.Replica{Store: storeLink{s, c, site}, Name: "store " + s.Site, Site: s.Site})
@@ -113,12 +118,19 @@ func (c *Cluster) initStores() {
 		s.Wipe()
 		c.stores = append(c.stores, s)
 	}
-	if err := replicated.Init(c.t.Context(), c.Replicas(""), replicated.Options{}); err != nil {
-		c.t.Fatal(err)
-	}
+	c.arbiterID = c.initArbiter()
 	for _, m := range c.members {
 		m.arbiterLink = faulty.New(&m.replicated)
 	}
+}
+
+// initArbiter does what coordd arbiter init does, and returns the ID.
+func (c *Cluster) initArbiter() string {
+	info, err := setup.Init(c.t.Context(), c.Replicas(""), *c.cfg.Arbiter, replicated.Options{})
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	return info.ID
 }
 
 // processArbiter is the replicated arbiter of a node's current process.
@@ -135,23 +147,43 @@ func (p *processArbiter) CompareAndSwap(ctx context.Context, key string, from ar
 	return p.current.Load().CompareAndSwap(ctx, key, from, w)
 }
 
-// restart drops the caches of the last process. It returns link with the methods that the node looks for.
-func (p *processArbiter) restart(replicas []replicated.Replica, link arbiter.Store) arbiter.Store {
-	s := replicated.New(replicas, nil)
-	p.all = append(p.all, s)
-	p.current.Store(s)
-	type reporter interface {
-		Health() arbiter.Health
-		Replicated() bool
+// unlisted is a store for a node, which never lists keys.
+type unlisted struct{ arbiter.Store }
+
+func (unlisted) Keys(context.Context) ([]string, error) { return nil, errors.ErrUnsupported }
+
+// openArbiter returns the arbiter for a new process of m, which has none of the last one's caches.
+func (c *Cluster) openArbiter(m *member, site string) arbiter.Store {
+	replicas := c.Replicas(site)
+	if c.arbiter != nil {
+		replicas[0].Store = unlisted{m.arbiterLink}
 	}
+	s := replicated.New(c.arbiterID, replicas, nil)
+	m.replicated.all = append(m.replicated.all, s)
+	if m.replicated.current.Store(s); c.arbiter != nil {
+		return s
+	}
+	type reporter interface{ Health() arbiter.Health }
 	return struct {
 		arbiter.Store
 		reporter
-	}{link, s}
+	}{m.arbiterLink, s}
+}
+
+// value returns the register's data in a store's record. Data without a record's header is returned as it is.
+func value(record []byte) []byte {
+	if head, data, _ := bytes.Cut(record, []byte("\n")); bytes.HasPrefix(head, []byte("replicated/")) {
+		return data
+	}
+	return record
 }
 
 // peek returns a register's data without the side effects of a read: the latest that most stores have accepted.
 func (c *Cluster) peek(key string) []byte {
+	if c.arbiter != nil {
+		reg, _ := c.arbiter.Load(context.Background(), key)
+		return value(reg.Data)
+	}
 	type record struct {
 		Accepted struct{ Version arbiter.Version }
 		data     []byte

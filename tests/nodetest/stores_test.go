@@ -13,12 +13,12 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
-	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/protocol/timing"
+	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/transport"
 )
 
@@ -114,7 +114,7 @@ func TestFollowerNoticesThatAStoreAcceptsWritesAgain(t *testing.T) {
 		time.Sleep(2 * authority.DefaultLease)
 		probing := make(chan struct{})
 		silence := func(_ arbiter.Store, call faulty.Call) {
-			if strings.HasSuffix(call.Key, "/scratch/"+follower.Status().Node) && store.Observe.Swap(nil) != nil {
+			if strings.HasSuffix(call.Key, "scratch/"+follower.Status().Node) && store.Observe.Swap(nil) != nil {
 				store.Silence() // after the probe's read, and before its write
 				close(probing)
 			}
@@ -246,149 +246,51 @@ func TestTakeoverThroughADistantStore(t *testing.T) {
 	}})
 }
 
-// A member without data has only the first store, as a plain arbiter, and starts just as that store is wiped.
-func TestWipedTableStartsNoSecondCluster(t *testing.T) {
-	for name, tt := range map[string]struct {
-		oneTable, cutOff, initialized bool
-		want                          string
-	}{
-		"one of three stores":     {want: "pass the URLs of all its stores"},
-		"the members are cut off": {cutOff: true, want: "pass the URLs of all its stores"},
-		"the only table":          {oneTable: true, want: "run coordd arbiter recover"},
-
-		"an operator initializes the store":                    {initialized: true, want: "pass the URLs of all"},
-		"an operator initializes the table":                    {initialized: true, oneTable: true, want: "recover"},
-		"an operator initializes it while members are cut off": {initialized: true, cutOff: true, want: "pass the"},
-	} {
-		t.Run(name, func(t *testing.T) {
+// Every store and every member loses its data, and a script initializes the stores again (S84). Without the ID, the key
+// does run twice.
+func TestInitOnWipedStoresRepeatsNoKey(t *testing.T) {
+	race.SkipSlow(t)
+	for _, anyID := range []bool{false, true} {
+		bubble.Test(t, func(t *testing.T) {
 			cfg := ThreeClouds()
-			if cfg.Spare, cfg.Sites = 1, append(cfg.Sites, "stray"); tt.oneTable {
-				cfg.Stores = nil
+			cfg.Disks = false
+			c := New(t, cfg)
+			once := func() (bool, error) {
+				worker, closeWorker := c.dialWorker()
+				defer closeWorker()
+				_, ran, err := worker.RunOnce(c.within(2*time.Minute), "billing", "monday",
+					func(context.Context, runs.Run) error { return nil })
+				return ran, err
 			}
-			explore(t, scenario{config: cfg, cost: 10, oneStore: true, run: func(c *Cluster) {
-				time.Sleep(c.between(authority.DefaultLease, 2*authority.DefaultLease))
-				table, stray := replicated.Replica{Store: c.arbiter}, c.Size()-1
-				if tt.oneTable {
-					keys, _ := c.arbiter.Keys(c.t.Context())
-					for _, key := range keys {
-						c.arbiter.Delete(key)
-					}
-				} else {
-					table = c.Replicas("stray")[0]
-					c.Store(0).SetFault(func(site string) faulty.Kind {
-						return map[bool]faulty.Kind{true: faulty.LostRequest}[tt.cutOff && site != "stray"]
-					})
-					c.Store(0).Wipe()
-				}
-				if table.Plain = true; tt.initialized {
-					if _, err := arbiter.Initialize(c.t.Context(), table.Store); err != nil {
-						c.t.Fatal(err)
-					}
-				}
-				plain := replicated.New([]replicated.Replica{table}, nil)
-				c.members[stray].replicated.all = append(c.members[stray].replicated.all, plain)
-				c.cfg.Configure = func(cfg *node.Config) { cfg.Arbiter = plain }
-				c.Start(stray)
-				unsafe := tt.cutOff && tt.initialized
-				if unsafe {
-					c.eventually("the second cluster serves", func() bool { return c.Node(stray).Status().Serving })
-				} else if tt.cutOff {
-					time.Sleep(4 * authority.DefaultLease)
-					if s := c.Node(stray).Status(); !errors.Is(s.Authority.Err, arbiter.ErrNotInitialized) {
-						c.Violationf("the stray member is %q, with error %v", s.State, s.Authority.Err)
-					}
-				}
-				if tt.cutOff {
-					c.Store(0).SetFault(nil)
-				}
-				time.Sleep(2 * authority.DefaultLease)
-				s := c.Node(stray).Status()
-				if s.Serving || !unsafe && !s.Cluster.IsZero() ||
-					!strings.Contains(fmt.Sprint(s.Authority.Err), tt.want) {
-					c.Violationf("the stray member has cluster %v and state %q, and serves: %v",
-						s.Cluster, s.State, s.Serving)
-				}
-				recovery := registers.Recovery{Store: plain, Name: "coordd"}
-				if _, err := recovery.Plan(c.t.Context(), time.Now()); !tt.oneTable &&
-					!strings.Contains(fmt.Sprint(err), tt.want) {
-					c.Violationf("a recovery with only the table returned %v", err)
-				}
-			}})
+			if ran, err := once(); !ran || err != nil {
+				t.Fatal(ran, err)
+			}
+			saved := c.Root()
+			for i := range c.Size() {
+				c.Crash(i)
+			}
+			for _, s := range c.stores {
+				s.Wipe()
+			}
+			if c.initArbiter(); anyID {
+				c.arbiterID = replicated.AnyID
+			}
+			for i := range c.Size() {
+				c.Start(i)
+			}
+			if ran, err := once(); ran != anyID {
+				t.Fatalf("any ID = %v: the key ran = %v, %v", anyID, ran, err)
+			} else if anyID {
+				return
+			} else if !strings.Contains(fmt.Sprint(err), "coordd arbiter recover") {
+				t.Errorf("got %v, want the advice to recover", err)
+			}
+			c.recoverArbiter(saved)
+			if ran, err := once(); ran || !errors.Is(err, runs.ErrPaused) || c.Root().Cluster != saved.Cluster {
+				t.Errorf("after the recovery: got %v, %v in cluster %v", ran, err, c.Root().Cluster)
+			}
 		})
 	}
-}
-
-// The cluster's registers are deleted while its members are stopped, and a member without data starts.
-func TestDeletedRegistersStartNoSecondCluster(t *testing.T) {
-	cfg := ThreeClouds()
-	cfg.Spare, cfg.Sites, cfg.Stores = 1, append(cfg.Sites, "stray"), nil
-	explore(t, scenario{config: cfg, cost: 10, oneStore: true, run: func(c *Cluster) {
-		stray := c.Size() - 1
-		for i := range stray {
-			c.Crash(i)
-		}
-		time.Sleep(authority.DefaultLease) // for the calls in flight
-		keys, _ := c.arbiter.Keys(c.t.Context())
-		for _, key := range keys {
-			if strings.HasPrefix(key, "coordd/") {
-				c.arbiter.Delete(key)
-			}
-		}
-		if _, err := arbiter.Initialize(c.t.Context(), c.arbiter); err != nil {
-			c.t.Fatal(err)
-		}
-		c.Start(stray)
-		time.Sleep(4 * authority.DefaultLease)
-		if s := c.Node(stray).Status(); !s.Cluster.IsZero() || !errors.Is(s.Authority.Err, arbiter.ErrNameUsed) {
-			c.Violationf("the stray member has cluster %v and error %v", s.Cluster, s.Authority.Err)
-		}
-	}})
-}
-
-// waitNameUsed waits until the arbiter refuses a new cluster with this one's name.
-func (c *Cluster) waitNameUsed() {
-	c.t.Helper()
-	c.eventually("the name is recorded", func() bool {
-		return errors.Is(arbiter.CheckBootstrap(c.t.Context(), c.arbiter, "coordd"), arbiter.ErrNameUsed)
-	})
-}
-
-// The name is missing, as after an upgrade.
-func TestRestartNeedsNoWriteOfTheName(t *testing.T) {
-	t.Parallel()
-	cfg := arbiterConfig()
-	cfg.Disks = true
-	scenario{config: cfg, oneStore: true, run: func(c *Cluster) {
-		time.Sleep(authority.DefaultLease)
-		follower := (c.Leader() + 1) % c.Size()
-		c.Stop(follower)
-		c.arbiter.Delete(arbiter.InitKey)
-		c.rejectWrites(follower)
-		c.Restart(follower)
-		c.eventually("the member reads the root register", func() bool {
-			return c.Node(follower).Status().Authority.Mode == c.Node(c.Leader()).Status().Authority.Mode
-		})
-		c.HealArbiter()
-		c.waitNameUsed()
-	}}.verify(t, 1)
-}
-
-func TestNameIsRecordedAgainAfterARecovery(t *testing.T) {
-	t.Parallel()
-	scenario{config: arbiterConfig(), oneStore: true, run: func(c *Cluster) {
-		time.Sleep(authority.DefaultLease)
-		keys, _ := c.arbiter.Keys(c.t.Context())
-		for _, key := range keys {
-			c.arbiter.Delete(key)
-		}
-		time.Sleep(authority.DefaultLease)
-		r := registers.Recovery{Store: c.arbiter, Name: "coordd"}
-		_, err := r.Plan(c.t.Context(), time.Now())
-		c.expect("plan", err, nil)
-		c.expect("recover", r.Apply(c.t.Context()), nil)
-		c.arbiter.Delete(arbiter.InitKey) // as if the recovery had failed to record the name
-		c.waitNameUsed()
-	}}.verify(t, 1)
 }
 
 func TestSavesSucceedWhileACloudIsLost(t *testing.T) {

@@ -199,7 +199,7 @@ func TestJobsSurviveASurveyOnBusyStores(t *testing.T) {
 // While the arbiter rejects writes, only the current leader can serve (V29).
 func TestLeaderStaysWhileArbiterIsReadOnly(t *testing.T) {
 	race.SkipSlow(t)
-	for name, prefix := range map[string]string{"every key": "", "the root register": authority.RootKey("coordd")} {
+	for name, prefix := range map[string]string{"every key": "", "the root register": authority.RootKey} {
 		t.Run(name, func(t *testing.T) {
 			explore(t, scenario{config: TwoSites(), cost: 3, oneStore: true, run: func(c *Cluster) {
 				site, other := c.LeaderSite()
@@ -231,7 +231,7 @@ func TestLeaderThatCannotWriteIsReplaced(t *testing.T) {
 			c.Crash(follower)
 		},
 		"only its writes of the root register hang": func(c *Cluster, leader, follower int) {
-			c.failWrites(authority.RootKey("coordd"), faulty.LostRequest, leader)
+			c.failWrites(authority.RootKey, faulty.LostRequest, leader)
 			time.Sleep(2 * authority.DefaultLease)
 			c.Crash(follower)
 		},
@@ -242,7 +242,8 @@ func TestLeaderThatCannotWriteIsReplaced(t *testing.T) {
 		},
 		"a handover stalls": func(c *Cluster, leader, _ int) {
 			c.ArbiterLink(leader).SetPlan(func(call faulty.Call) (f faulty.Fault) {
-				if root, err := authority.DecodeRoot(call.Write.Data); err == nil && root.Mode == authority.Fallback {
+				if root, err := authority.DecodeRoot(value(call.Write.Data)); err == nil &&
+					root.Mode == authority.Fallback {
 					f.Kind = faulty.LostRequest
 					time.AfterFunc(0, func() { c.CutArbiter(leader) })
 				}

@@ -133,7 +133,7 @@ func TestAnotherMemberFinishesStalledSurvey(t *testing.T) {
 		c.abandon("long", time.Minute)
 		for i := range c.Size() { // the node that takes over cannot write one shard
 			c.ArbiterLink(i).SetPlan(func(call faulty.Call) faulty.Fault {
-				if strings.HasSuffix(call.Key, "/shard/0002") && c.Root().Owner.Node == c.Host(i) {
+				if strings.HasSuffix(call.Key, "shard/0002") && c.Root().Owner.Node == c.Host(i) {
 					return faulty.Fault{Kind: faulty.LostRequest}
 				}
 				return faulty.Fault{}

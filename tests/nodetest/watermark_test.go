@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/state/checkpointsync"
 	"github.com/coordd/coordd/leases"
@@ -79,8 +80,10 @@ func (c *Cluster) restartTogether(nodes ...int) {
 }
 
 func (c *Cluster) watermark() (key string, reg arbiter.Register) {
-	key = fmt.Sprintf("coordd/checkpoints/%v/%x", c.Root().Cluster, sha256.Sum256(checkpointsync.AppendKey(nil, job)))
-	reg, _ = c.arbiter.Load(context.Background(), key)
+	key = fmt.Sprintf("checkpoints/%x", sha256.Sum256(checkpointsync.AppendKey(nil, job)))
+	s := replicated.New(c.arbiterID, c.Replicas(""), nil)
+	defer s.Close()
+	reg, _ = s.Load(context.Background(), key)
 	return key, reg
 }
 
@@ -96,9 +99,8 @@ func TestLostCheckpointDiffersFromNeverSaved(t *testing.T) {
 		c.expectJob("override", "", nil, saves("again"), client.WithAnyRead())
 		c.expectJob("normal", "again", nil, nil)
 
-		key, reg := c.watermark()
-		c.expect("damage", c.arbiter.CompareAndSwap(context.Background(), key, reg.Version,
-			arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("?")}), nil)
+		key, _ := c.watermark()
+		c.overwrite(key, []byte("?"))
 		c.expectJob("damaged", "", checkpoints.ErrStateLost, nil)
 		c.expectJob("delete", "again", nil,
 			func(ctx context.Context, k *client.Checkpoint) error { return k.Delete(ctx) }, client.WithAnyRead())

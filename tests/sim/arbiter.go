@@ -154,7 +154,7 @@ func (a *store) effect(c *write) {
 		}
 		s.written(c.key, old.Data, *reg)
 	} else {
-		if c.key == rootKey && c.from == 0 {
+		if c.key == rootKey && c.from == 1 {
 			s.counts.BootstrapConflicts++
 		}
 		err = &arbiter.ConflictError{From: c.from, Found: *reg}

@@ -15,6 +15,8 @@ var exempt = []struct{ labels, reason string }{
 		"S18 S19 S42 S43 S51 S52 S55",
 		"these rules also apply without an arbiter; the nodetest and node tests disable them",
 	},
+	{"S20", "nothing to disable: nodes have no setting for L"},
+	{"S84", "markers are not simulated; see recovery.pml and stores_test.go in nodetest"},
 	{"S22", "nothing to disable: renewals carry no TTL"},
 	{"S23", "the simulator is sequential; a node checks and extends a deadline under one lock"},
 	{"S24", "an assumption: no two processes run under one name"},

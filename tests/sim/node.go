@@ -20,8 +20,6 @@ type node struct {
 	rng  *rand.Rand
 	skew skewedClock
 
-	params authority.Params // configured at startup
-
 	up      bool
 	machine *authority.Machine
 	cluster leases.ID // persisted with the log
@@ -79,7 +77,7 @@ func (n *node) start() {
 	n.up = true
 	n.pausedUntil, n.parked = [classes]Time{}, [classes][]parked{}
 	n.machine = authority.New(authority.Config{
-		Name: n.name, Cluster: n.cluster, Params: n.params, RebootstrapAfter: s.rebootstrapAfter, Rules: s.rules,
+		Name: n.name, Cluster: n.cluster, RebootstrapAfter: s.rebootstrapAfter, Rules: s.rules,
 		Nonce:    func() [16]byte { return nonce(n.rng) },
 		ProofKey: proof.Key{1, byte(n.id), byte(n.generation)}, // distinct, so only the root's key works everywhere
 	})

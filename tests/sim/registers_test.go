@@ -3,27 +3,28 @@ package sim
 import (
 	"context"
 	"fmt"
-	"time"
+	"sync"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/authority"
-	"github.com/coordd/coordd/internal/protocol/floors"
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/testing/backuptest"
 	"github.com/coordd/coordd/leases"
 )
 
-// lossyArbiter gives each node a registers.Store, so that scripts can delete registers. A call with
-// all its additional requests is atomic here; recovery.pml interleaves them.
+// lossyArbiter gives each node a registers.Store, so that scripts can delete registers.
 type lossyArbiter struct {
 	*arbiter.Memory
 	s      *Sim
+	mu     sync.Mutex // serializes the checks, because a recovery writes the shards concurrently
 	stores map[*authority.Machine]*registers.Store
-	floors floors.Table // as if the nodes copied them without delay, and one kept its disk
 }
 
 func newLossyArbiter(s *Sim) *lossyArbiter {
 	l := &lossyArbiter{Memory: arbiter.NewMemory(), s: s, stores: map[*authority.Machine]*registers.Store{}}
+	for i, reg := range s.arbiter.regs[:1+s.params.Shards.Count] {
+		_ = l.Memory.CompareAndSwap(context.Background(), l.key(i), 0, arbiter.Write{Nonce: reg.Nonce, Data: reg.Data})
+	}
 	s.arbiter.readThrough = func(n *node, key int) (arbiter.Register, error) {
 		return l.store(n).Load(context.Background(), l.key(key))
 	}
@@ -35,10 +36,13 @@ func newLossyArbiter(s *Sim) *lossyArbiter {
 
 func (l *lossyArbiter) store(n *node) *registers.Store {
 	if l.stores[n.machine] == nil {
-		l.stores[n.machine] = registers.NewStore(context.Background(), registers.Config{
-			Store: l, Name: "sim", Rules: l.s.rules, Timeout: func() time.Duration { return time.Hour },
-			Cluster: func() (leases.ID, bool) { return n.cluster, !n.cluster.IsZero() }, Floors: &l.floors,
+		l.stores[n.machine] = registers.NewStore(registers.Config{
+			Store: l, Rules: l.s.rules,
+			Cluster: func() (leases.ID, bool) { return n.cluster, !n.cluster.IsZero() },
 		})
+		for _, other := range l.stores { // as if one node kept its disk
+			l.stores[n.machine].Raise(other.Snapshot().Floors)
+		}
 	}
 	return l.stores[n.machine]
 }
@@ -46,9 +50,9 @@ func (l *lossyArbiter) store(n *node) *registers.Store {
 func (l *lossyArbiter) key(i int) string {
 	switch {
 	case i == rootKey:
-		return authority.RootKey("sim")
+		return authority.RootKey
 	case i <= int(l.s.params.Shards.Count):
-		return authority.ShardKey("sim", l.s.root.Cluster, uint32(i-1))
+		return authority.ShardKey(uint32(i - 1))
 	}
 	return fmt.Sprint("sim/", i)
 }
@@ -56,6 +60,8 @@ func (l *lossyArbiter) key(i int) string {
 // CompareAndSwap also shows the write to the invariant checks.
 func (l *lossyArbiter) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
 	err := l.Memory.CompareAndSwap(ctx, key, from, w)
+	l.mu.Lock()
+	defer l.mu.Unlock()
 	for i, old := range l.s.arbiter.regs[:1+l.s.params.Shards.Count] {
 		if err == nil && key == l.key(i) {
 			l.s.arbiter.regs[i], _ = l.Load(ctx, key)
@@ -71,10 +77,10 @@ func (l *lossyArbiter) lose(key int) stage {
 
 func (l *lossyArbiter) recover() stage {
 	return do("the operator recovers the registers", func() {
-		r := registers.Recovery{Store: l, Name: "sim", Rules: l.s.rules}
-		_, err := r.Plan(context.Background(), wallTime)
+		r := registers.Recovery{Copies: l.s.arbiter.regs[:1], Rules: l.s.rules}
+		_, err := r.Plan(wallTime)
 		if err == nil {
-			err = r.Apply(context.Background())
+			err = r.Apply(context.Background(), l)
 		}
 		if err != nil {
 			l.s.violate("script", "recovery: %v", err)
@@ -100,20 +106,10 @@ func (s *Sim) holdsInFallback() []stage {
 	)
 }
 
-func rootBackup(s *Sim) {
-	l := newLossyArbiter(s)
-	s.script(stages(
-		s.settled(0), s.gets(a, x, 0, s.lease),
-		l.lose(rootKey), s.loseAllMemory(), s.tries(b, x, s.lease, 3*s.lease),
-		l.recover(), s.within(5*s.lease, s.retryAcquire(b, x, s.lease)),
-	)...)
-}
-
 func shardsCreated(s *Sim) {
 	l := newLossyArbiter(s)
 	s.script(stages(
 		s.settled(0),
-		do("n0 creates the shards", func() { _ = l.store(s.nodes[0]).CreateShards(s.root) }),
 		s.holdsInFallback(),
 		l.lose(1+s.shardOf(leaseNames[x])), s.loseAllMemory(), s.tries(b, x, s.lease, s.lease),
 		l.recover(),
@@ -128,7 +124,7 @@ func versionFloors(s *Sim) {
 		do("the table is backed up", func() { backup = backuptest.Take(l.Memory) }),
 		s.gets(b, x+1, 1, s.lease),
 		do("the shards are restored while all nodes restart", func() {
-			backup.Restore(l.Memory, "/shard/")
+			backup.Restore(l.Memory, authority.ShardPrefix)
 			for _, n := range s.nodes {
 				n.crash(false)
 				n.start()
@@ -160,17 +156,5 @@ func recoveryTakeover(s *Sim) {
 			s.nodes[3].start()
 		}),
 		s.wait(s.lease), l.lose(rootKey), l.recover(), s.tries(b, x, s.lease, 5*s.lease),
-	)...)
-}
-
-// The root register is deleted, and the operator takes a while to recover it (V33).
-func lostRootPromises(s *Sim) {
-	l := newLossyArbiter(s)
-	holds := func() bool { return s.holds(a, x) }
-	s.script(stages(
-		s.settled(0), s.wait(s.lease), s.gets(a, x, 0, 3*s.lease),
-		do("a may use any node", func() { s.connectOnly(a, 0, 1, 2) }),
-		l.lose(rootKey), s.lasts(6*s.lease, "a holds x", holds),
-		l.recover(), s.lasts(6*s.lease, "a still holds x", holds),
 	)...)
 }

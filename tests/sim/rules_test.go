@@ -65,7 +65,6 @@ var ruleCases = []ruleCase{
 	{"CandidatesConfirmed", "S75", rules.CandidatesConfirmed, "I1", scripted(candidatesConfirmed), nil},
 	{"PromiseMajority", "S76", rules.PromiseMajority, "I2", scripted(promiseMajority), nil},
 	{"OwnerTerm", "W1", rules.OwnerTerm, "I2", scripted(ownerTerm), nil},
-	{"ParamsOfRoot", "S20", rules.ParamsOfRoot, "I1", scripted(paramsOfRoot), nil},
 	{"WindowBarrier", "S6", rules.WindowBarrier, "I2", scripted(windowBarrier), nil},
 	{"WindowTerm", "S7", rules.WindowTerm, "I2", scripted(windowTerm), nil},
 	{"WindowDeadlines", "W4", rules.WindowDeadlines, "I2", scripted(windowDeadlines), nil},
@@ -137,7 +136,6 @@ var ruleCases = []ruleCase{
 	{"InstallComplete", "S74", rules.InstallComplete, "I2", fourVoters(surveyQuorum), nil},
 
 	// Lost registers.
-	{"RootBackup", "S84", rules.RootBackup, "I3", scripted(rootBackup), nil},
 	{"ShardsCreated", "S85", rules.ShardsCreated, "I2", scripted(shardsCreated), []rules.Rule{rules.VersionFloors}},
 	{"VersionFloors", "S92", rules.VersionFloors, "I2", scripted(versionFloors), nil},
 	{"RecoverySeals", "S86", rules.RecoverySeals, "I2", scripted(recoverySeals), nil},
@@ -169,7 +167,6 @@ var ruleCases = []ruleCase{
 	{"TransferLeadership", "V2", rules.TransferLeadership, "live", scripted(transferLeadership), nil},
 	{"TransferProbe", "V26", rules.TransferProbe, "live", scripted(transferProbe), nil},
 	{"WindowInherited", "V32", rules.WindowInherited, "live", scripted(windowInherited), nil},
-	{"LostRootPromises", "V33", rules.LostRootPromises, "live", scripted(lostRootPromises), nil},
 	{"TransferWritable", "V29", rules.TransferWritable, "live", scripted(writesFail(false)), nil},
 	{"TakeoverWritable", "V30", rules.TakeoverWritable, "live", scripted(writesFail(true)), nil},
 	{"ImportingTakeover", "V3", rules.ImportingTakeover, "live", scripted(importingTakeover), nil},

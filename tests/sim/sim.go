@@ -157,11 +157,15 @@ func newSim(cfg Config) *Sim {
 		MinGraceMs: (s.lease * 3 / 2).Milliseconds(),
 	}
 	s.arbiter = store{s: s, regs: make([]arbiter.Register, s.heartbeatKey(len(nodeNames)))}
+	for key := range 1 + s.params.Shards.Count {
+		s.arbiter.regs[key] = arbiter.Register{Version: 1, Nonce: arbiter.Nonce{1}}
+	}
+	s.arbiter.regs[rootKey].Data = authority.Root{Cluster: leases.ID{1}, Params: s.params}.Encode()
 	within := pick(rng, []time.Duration{10 * time.Millisecond, s.lease / 4})
 	for i := range pick(rng, p.Nodes) {
 		n := &node{
 			s: s, id: i, name: nodeNames[i], rng: rand.New(rand.NewPCG(cfg.Seed, uint64(100+i))),
-			skew: newSkewedClock(rng), params: s.params,
+			skew: newSkewedClock(rng),
 		}
 		s.nodes = append(s.nodes, n)
 		if at := time.Duration(rng.Int64N(int64(within))); i < len(nodeNames)-1 || !p.Spare {

@@ -42,18 +42,6 @@ func ownerTerm(s *Sim) {
 	)...)
 }
 
-// n2 is configured with a shorter authority lease than the cluster's (S20).
-func paramsOfRoot(s *Sim) {
-	n2 := s.nodes[2]
-	n2.params.LeaseMs = authority.MinLease.Milliseconds()
-	n2.arbiterCut = s.lease / 4 // another node bootstraps
-	s.script(stages(
-		s.settled(0),
-		do("n2 is isolated", func() { s.isolate(2) }),
-		s.wait(s.lease),
-	)...)
-}
-
 // n0 proposes to expire a's unconfirmed grant, but the entry does not commit. n0's window closes
 // and reopens in the same term, and then a confirms the grant (S59).
 func windowAgain(s *Sim) {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/dynamodb"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/emulator/dynamolocal"
@@ -75,7 +76,7 @@ func newCluster(t *testing.T, name string, size int, open func() *dynamodb.Store
 			ElectionTimeout: 500 * time.Millisecond,
 			Arbiter:         c.faults[i], ArbiterName: name, RebootstrapAfter: 4 * time.Second,
 			// Arbiter calls time out after a fifth of the authority lease, and a cold DynamoDB Local is slow.
-			Authority: node.AuthorityConfig{
+			Authority: setup.Settings{
 				Lease: 5 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: time.Second,
 			},
 		})
@@ -172,7 +173,7 @@ func (c *cluster) state() string {
 }
 
 func (c *cluster) root() authority.Root {
-	reg, err := c.store.Load(c.t.Context(), authority.RootKey(c.name))
+	reg, err := c.store.Load(c.t.Context(), authority.RootKey)
 	if err != nil || reg.Version == 0 {
 		return authority.Root{}
 	}

@@ -15,6 +15,8 @@ rows='
 -  | replace C: writer and reader                           | -DWRITERS=1 -DREADERS=1 -DWRITES=1 -DREPLACE
 -  | ABC, AB unfinished, AC: writer and reader              | -DWRITERS=1 -DREADERS=1 -DWRITES=1 -DDETOUR
 -  | ABC, AB unfinished, AC: two writers                    | -DWRITERS=2 -DREADERS=0 -DWRITES=2 -DDETOUR
+-  | one store: three writers and a reader                  | -DWRITERS=3 -DREADERS=1 -DWRITES=3 -DSINGLE
+-  | the only store is wiped: two writers and a reader      | -DWRITERS=2 -DREADERS=1 -DWRITES=3 -DSINGLE -DWIPE
 W  | a reader completes a write                             | -DWRITERS=1 -DREADERS=1 -DWRITES=2 -DWITNESS
 W  | both changes finish                                    | -DWRITERS=1 -DREADERS=0 -DWRITES=1 -DWITNESS_CHANGE -DREPLACE
 I9 | one store is a quorum                                  | -DWRITERS=2 -DREADERS=0 -DWRITES=2 -DM_QUORUM
@@ -35,6 +37,9 @@ I9 | no rewrite between two additions (P9)                  | -DWRITERS=1 -DREAD
 I9 | three stores to one in one step (P9)                   | -DWRITERS=1 -DREADERS=1 -DWRITES=1 -DM_JUMP
 I9 | reads ignore the generation (P8)                       | -DWRITERS=2 -DREADERS=1 -DWRITES=1 -DM_FENCE -DSHRINK
 I9 | records do not name their store (P10)                  | -DWRITERS=1 -DREADERS=1 -DWRITES=1 -DM_OWNER -DFOREIGN
+I9 | a merged write keeps the old ballot (P11)              | -DWRITERS=2 -DREADERS=0 -DWRITES=2 -DM_MERGEBALLOT -DSINGLE
+I9 | a merged write with two stores (P11)                   | -DWRITERS=1 -DREADERS=1 -DWRITES=1 -DM_MERGEANY -DGROW
+I9 | a merged write creates the record (P7, P11)            | -DWRITERS=2 -DREADERS=0 -DWRITES=2 -DM_CREATE -DSINGLE -DWIPE
 '
 [ $full ] && rows="$rows
 -  | large: A, AB, ABC: two writers                         | -DWRITERS=2 -DREADERS=0 -DWRITES=2 -DGROW

@@ -7,7 +7,7 @@
  * a late request. A step at a store is atomic because it is a conditional write on the record.
  *
  * WIPE empties any one store at any time, and FOREIGN puts another arbiter's store at its address.
- * SHRINK, GROW, REPLACE and DETOUR change the set of stores twice. */
+ * SHRINK, GROW, REPLACE and DETOUR change the set of stores twice. SINGLE has one store. */
 #ifndef WRITERS
 #define WRITERS 2
 #endif
@@ -28,6 +28,9 @@
 #define SET(g) (g == 1 -> 7 : (g == 2 -> 3 : 5))
 #elif defined(M_JUMP) /* ABC to B in one step */
 #define SET(g) (g == 1 -> 7 : 2)
+#elif defined(SINGLE)
+#define SET(g) 1
+#define FIXED
 #else
 #define SET(g) 7
 #define FIXED
@@ -155,11 +158,33 @@ inline prepare() {
   od
 }
 
+/* P11: an only store promises and accepts in one conditional write. */
+#ifdef M_MERGEANY
+#define ALONE true
+#else
+#define ALONE (COUNT(SET(g)) == 1)
+#endif
+inline merged() {
+  if :: writes < WRITES :: else -> STOP fi;
+  writes++; top = chain[s] * 4 + writes;
+#ifdef M_MERGEBALLOT
+  ballot[s] = (ballot[s] -> ballot[s] : 4 * g);
+#else
+  if :: promised[s] < b :: else -> STOP fi;
+  promised[s] = b; ballot[s] = b;
+#endif
+  chain[s] = top
+}
+
 #define LOCALS byte g, b, s, done, agree, top, topBallot, floor, armed, w
 
 proctype writer(byte id) {
   LOCALS;
   atomic { begin(); b = 4 * g + id };
+  if
+  :: ALONE -> WRITE(merged()); atomic { result(top); STOP }
+  :: true /* a change of the stores rewrites by P1 and P2 in any set */
+  fi;
   prepare();
   atomic {
     if

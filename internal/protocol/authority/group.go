@@ -10,31 +10,32 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// bootstrap creates the root register. If several nodes try, the CAS picks one (section 7).
+// bootstrap claims the root register. If several nodes try, the CAS picks one (section 7).
 func (m *Machine) bootstrap(now clock.Instant) Action {
-	if m.node.Adoption != nil && m.leader != nil && m.leader.readyAt != 0 && m.node.Epoch < tokens.MaxEpoch {
+	params := m.r.root.Params
+	if m.node.Adoption == params.Shards && m.leader != nil && m.leader.readyAt != 0 && m.node.Epoch < tokens.MaxEpoch {
 		return m.adopt(now)
 	}
 	if !m.cfg.Cluster.IsZero() || !m.node.Group.IsZero() {
-		return nil // this node's cluster lost its root register or has not adopted the arbiter yet
+		return nil // this node's cluster has not adopted the arbiter yet
 	}
 	root := Root{
-		Cluster: m.cfg.Nonce(), Params: m.cfg.Params, Epoch: 1, Mode: Importing, GraceDone: true, Group: m.cfg.Nonce(),
-		Owner: Owner{Node: m.cfg.Name}, Candidates: []string{m.cfg.Name}, CeilingMs: m.cfg.Params.MinGraceMs,
+		Cluster: m.r.root.Cluster, Params: params, Epoch: 1, Mode: Importing, GraceDone: true, Group: m.cfg.Nonce(),
+		Owner: Owner{Node: m.cfg.Name}, Candidates: []string{m.cfg.Name}, CeilingMs: params.MinGraceMs,
 		ProofKey: m.cfg.ProofKey, Level: m.node.Level,
 	}
 	root.recordTransition(m.cfg.Name, Bootstrap, m.node.Now)
 	return m.writeAction(now, forBootstrap, root)
 }
 
-// adopt creates the root register for a running cluster that has committed an adoption (N9).
+// adopt claims the root register for a running cluster that has committed an adoption (N9).
 func (m *Machine) adopt(now clock.Instant) Action {
 	root := Root{
-		Cluster: m.cfg.Cluster, Params: *m.node.Adoption, Epoch: m.node.Epoch + 1, RaftEpoch: m.node.Epoch + 1,
+		Cluster: m.cfg.Cluster, Params: m.r.root.Params, Epoch: m.node.Epoch + 1, RaftEpoch: m.node.Epoch + 1,
 		Mode: Raft, GraceDone: true,
 		Group: m.leader.group, Owner: Owner{Node: m.cfg.Name, Term: m.leader.term}, Candidates: m.node.Candidates,
 		Members: m.node.Members, Level: m.node.Level,
-		CeilingMs: max(m.node.Adoption.MinGraceMs, m.node.Ceiling.Milliseconds()), ProofKey: m.cfg.ProofKey,
+		CeilingMs: max(m.r.root.Params.MinGraceMs, m.node.Ceiling.Milliseconds()), ProofKey: m.cfg.ProofKey,
 	}
 	root.recordTransition(m.cfg.Name, Adopted, m.node.Now)
 	return m.writeAction(now, forAdoption, root)

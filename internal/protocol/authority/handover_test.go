@@ -3,7 +3,6 @@ package authority
 import (
 	"context"
 	"errors"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -280,23 +279,5 @@ func TestInterruptedHandoverReportsUnknownOutcome(t *testing.T) {
 				t.Errorf("done called %d times with %v, want once with only ErrUnknownOutcome", a.called, a.err)
 			}
 		})
-	}
-}
-
-func TestHandoverEndsIfRootIsDeleted(t *testing.T) {
-	w := newHarness(t)
-	w.raftRoot()
-	a := w.node("a").asLeader(2)
-	a.run()
-	w.advance(takeoverDelay)
-	a.run()
-	var results []error
-	done := func(err error) { results = append(results, err) }
-	a.Handover(w.now, done)
-	find[Drain](t, a.run())
-	a.Loaded(w.now, w.now, arbiter.Register{}, &arbiter.DamagedError{Deleted: true})
-	a.Handover(w.now, done)
-	if len(results) != 2 || slices.Contains(results, nil) || a.remaining() == 0 {
-		t.Errorf("got %v and a window of %v, want two errors and an open window", results, a.remaining())
 	}
 }

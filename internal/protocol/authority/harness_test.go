@@ -39,7 +39,10 @@ type harness struct {
 	heartbeats arbiter.Version // of every heartbeat register
 }
 
-func newHarness(t *testing.T) *harness { return &harness{t: t, now: start} }
+func newHarness(t *testing.T) *harness {
+	unclaimed := Root{Cluster: leases.ID{99}, Params: params}
+	return &harness{t: t, now: start, reg: arbiter.Register{Version: 1, Data: unclaimed.Encode()}}
+}
 
 // node drives a Machine. It performs reads and writes immediately and returns all other actions to
 // the test.
@@ -59,7 +62,7 @@ type node struct {
 
 func (w *harness) node(name string, off ...rules.Rule) *node {
 	return &node{harness: w, state: NodeState{Alive: []string{name}}, Machine: New(Config{
-		Name: name, Params: params, ProofKey: [32]byte{1}, RebootstrapAfter: rebootstrapAfter,
+		Name: name, ProofKey: [32]byte{1}, RebootstrapAfter: rebootstrapAfter,
 		Rules: rules.Without(off...),
 		Nonce: func() [16]byte { w.nonces++; return [16]byte{w.nonces} },
 	})}

@@ -2,12 +2,10 @@ package authority
 
 import (
 	"errors"
-	"fmt"
 	"slices"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
-	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
 
@@ -15,9 +13,7 @@ import (
 // availability. A fully connected cluster with a working leader neither writes nor reads them.
 
 // HeartbeatKey returns the key of a member's heartbeat register. Only its version matters.
-func HeartbeatKey(name string, cluster leases.ID, member string) string {
-	return fmt.Sprintf("%s/%v/heartbeat/%s", name, cluster, member)
-}
+func HeartbeatKey(member string) string { return "heartbeat/" + member }
 
 // WriteHeartbeat writes this node's heartbeat register. Report the result to HeartbeatWritten. Report
 // arbiter.ErrUnknown only if a later read finds the register unchanged.

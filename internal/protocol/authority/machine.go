@@ -22,8 +22,7 @@ type Config struct {
 	Name             string          // node name
 	IDPrefix         string          // starts every server ID that the node has had with its current data
 	Cluster          leases.ID       // zero if the node has no cluster yet and may bootstrap one
-	Params           Params          // used if this node bootstraps the cluster
-	ProofKey         proof.Key       // stored if this node creates the root register
+	ProofKey         proof.Key       // stored if this node claims the root register
 	RebootstrapAfter time.Duration   // how long a group may be leaderless before it is replaced
 	Build            version.Build   // the node uses only a root register whose level this supports
 	Rules            rules.Set       // enabled protocol rules
@@ -40,7 +39,6 @@ type Machine struct {
 	r            register
 	known        bool // the root register has been read
 	rootErr      error
-	rootGone     bool            // the register was deleted, and not replaced before that (V33)
 	firstVersion arbiter.Version // first version read since startup (S3)
 	// The interval in which the root register is known to be unchanged: from the end of the first
 	// read of this version to the start of the latest (T2).
@@ -98,10 +96,10 @@ type NodeState struct {
 	// Ceiling is the TTL ceiling that the leader wants, or 0 for no change. It may drop only when
 	// no lease with a longer TTL is held, in flight or still being accepted (W5).
 	Ceiling  time.Duration
-	Adoption *Params   // leader only: set if an adoption is committed but not yet in the arbiter
-	Bump     bool      // leader only: half of the epoch's tokens are used
-	Raise    uint32    // leader only: epoch requested by an operator, up to tokens.MaxEpoch, or 0
-	Now      time.Time // wall time, used only for the history
+	Adoption leases.Shards // leader only: the layout of an adoption that is committed but not yet in the arbiter
+	Bump     bool          // leader only: half of the epoch's tokens are used
+	Raise    uint32        // leader only: epoch requested by an operator, up to tokens.MaxEpoch, or 0
+	Now      time.Time     // wall time, used only for the history
 
 	Voters         Voters // leader only
 	ChangingVoters bool   // leader only: a voter change is waiting or in progress
@@ -129,13 +127,10 @@ func (m *Machine) step(now clock.Instant) Action {
 	if a := m.read(now); a != nil {
 		return a
 	}
-	if m.RootGone() && m.ready() {
-		return m.requestPromises(now)
-	}
 	if !m.known || m.rootErr != nil {
 		return nil
 	}
-	if m.r.version == 0 {
+	if !m.r.root.Claimed() {
 		return m.bootstrap(now)
 	}
 	for _, step := range []func(clock.Instant) Action{
@@ -154,8 +149,8 @@ func (m *Machine) on(r rules.Rule) bool { return m.cfg.Rules.On(r) }
 
 // lease returns the duration of the authority lease.
 func (m *Machine) lease() time.Duration {
-	if !m.on(rules.ParamsOfRoot) || m.r.version == 0 {
-		return m.cfg.Params.Lease()
+	if m.r.version == 0 {
+		return DefaultLease
 	}
 	return m.r.root.Params.Lease()
 }
@@ -195,26 +190,9 @@ func (m *Machine) Loaded(sent, now clock.Instant, reg arbiter.Register, err erro
 		m.observe(sent, now, reg)
 		m.readTime = min(now.Sub(sent), m.lease()/5)
 	} else if errors.Is(err, arbiter.ErrDamaged) {
-		m.setErr(err)
+		m.rootErr = err
 	}
 	m.nextRead = now.Add(m.readInterval(now))
-}
-
-// setErr records why the root register is unusable, or that it is usable again.
-func (m *Machine) setErr(err error) {
-	damage, ok := errors.AsType[*arbiter.DamagedError](err)
-	// Another node may have acted on a replaced register, even if that has since been deleted too.
-	m.rootErr, m.rootGone = err, ok && damage.Deleted && (m.rootErr == nil || m.rootGone)
-	if m.RootGone() && m.handover != nil && m.leader != nil && m.pendingTakeover() == 0 {
-		m.leader.suspended = false
-		m.abortHandover(err.Error())
-	}
-}
-
-// RootGone reports whether the root register was deleted in Raft mode. No node can take over before
-// a recovery, so promises keep the window open as they do while the arbiter is down (V33).
-func (m *Machine) RootGone() bool {
-	return m.on(rules.LostRootPromises) && m.rootGone && m.r.root.Mode == Raft
 }
 
 // observe processes the register returned by a read or failed CAS that started at sent.
@@ -223,13 +201,13 @@ func (m *Machine) observe(sent, now clock.Instant, reg arbiter.Register) {
 	m.force = m.force.unlessWritten(sent, reg.Version)
 	if m.known && reg.Version < m.r.version {
 		if sent >= m.unchangedFrom { // sent after a later version was seen
-			m.setErr(fmt.Errorf("%w: it was rolled back to version %d from version %d",
-				ErrForeign, reg.Version, m.r.version))
+			m.rootErr = fmt.Errorf("%w: it was rolled back to version %d from version %d",
+				ErrForeign, reg.Version, m.r.version)
 		}
 		return // an older request's response is merely stale
 	}
-	if reg.Version == m.r.version && m.known {
-		m.setErr(nil) // the rejected version no longer exists
+	if reg.Version == m.r.version && reg.Version > 0 {
+		m.rootErr = nil // the rejected version no longer exists
 		if m.unchangedTo < sent {
 			m.unchangedTo = sent
 		}
@@ -240,14 +218,14 @@ func (m *Machine) observe(sent, now clock.Instant, reg arbiter.Register) {
 		m.known, m.firstVersion = true, reg.Version
 	}
 	root := m.r.root
-	m.setErr(nil)
-	if reg.Version > 0 && (m.r.data == nil || !bytes.Equal(reg.Data, m.r.data)) { // often unchanged
+	m.rootErr = nil
+	if m.r.data == nil || !bytes.Equal(reg.Data, m.r.data) { // often unchanged
 		var err error
-		if root, err = DecodeRoot(reg.Data); err == nil {
+		if root, err = DecodeRoot(reg.Data); err == nil && root.Claimed() {
 			err = m.checkCluster(root)
 		}
 		if err != nil {
-			m.setErr(err)
+			m.rootErr = err
 			return
 		}
 	}
@@ -259,7 +237,7 @@ func (m *Machine) checkCluster(root Root) error {
 	if !m.cfg.Cluster.IsZero() && root.Cluster != m.cfg.Cluster {
 		return errs.Errorf(ErrForeign,
 			"%v: it has cluster ID %v, but this node has %v; "+
-				"check the cluster name and arbiter table, or use an empty data directory to join that cluster",
+				"check --arbiter and --arbiter-id, or use an empty data directory to join that cluster",
 			ErrForeign, root.Cluster, m.cfg.Cluster)
 	}
 	if m.isRemoved(&root) {
@@ -285,7 +263,7 @@ func (m *Machine) setRegister(now clock.Instant, r register) {
 	m.r, m.changedAfter, m.heartbeat.lost, m.rejected = r, m.unchangedTo, 0, false
 	m.unchangedFrom, m.unchangedTo = now, now
 	m.trackWindows(now, previous)
-	if r.version > 0 {
+	if r.root.Claimed() {
 		m.cfg.Cluster = r.root.Cluster
 	}
 	m.wantUnpin = m.wantUnpin && r.root.Mode == Fallback && r.root.Pinned
@@ -321,9 +299,6 @@ func (w writePurpose) needsNonce() bool { return w == forBootstrap || w == forHa
 func (m *Machine) write(now clock.Instant, purpose writePurpose, root Root) *Swap {
 	if m.inflight != nil || now.Before(m.nextTry) {
 		return nil
-	}
-	if root.needsBackup(&m.r.root) {
-		root.Revision = m.r.version + 1
 	}
 	m.inflight = &Swap{
 		From: m.r.version, root: root, purpose: purpose, sent: now,
@@ -439,14 +414,19 @@ func (m *Machine) writeSucceeded(s *Swap, now clock.Instant) {
 	}
 }
 
-// Root returns a copy of the latest known root register. version is 0 if the register does not
-// exist. known is false before the first read.
+// Root returns a copy of the latest known root register. version is 0 until a cluster has
+// claimed it. known is false before the first read.
 func (m *Machine) Root() (root Root, version arbiter.Version, known bool) {
-	return m.r.root.clone(), m.r.version, m.known
+	return m.r.root.clone(), m.Version(), m.known
 }
 
-// Version returns the root register's latest known version, or 0 if it is absent or unread.
-func (m *Machine) Version() arbiter.Version { return m.r.version }
+// Version returns the root register's latest known version, or 0 if it is unclaimed or unread.
+func (m *Machine) Version() arbiter.Version {
+	if !m.r.root.Claimed() {
+		return 0
+	}
+	return m.r.version
+}
 
 // Err returns an error matching ErrForeign, ErrRemoved, arbiter.ErrDamaged, leases.ErrUnreadable or
 // version.ErrLevel while this node cannot use the root register. It then writes nothing.
@@ -472,7 +452,7 @@ func (m *Machine) LeaderWroteWithin(now clock.Instant, d time.Duration) bool {
 
 // FallbackEpoch returns the current epoch and whether the cluster is in fallback mode.
 func (m *Machine) FallbackEpoch() (epoch uint32, ok bool) {
-	return m.r.root.Epoch, m.rootErr == nil && m.r.version > 0 && m.r.root.Mode == Fallback
+	return m.r.root.Epoch, m.rootErr == nil && m.r.root.Mode == Fallback
 }
 
 // Ceiling returns the longest TTL that may be granted. It allows for unresolved writes that would

@@ -35,7 +35,7 @@ func (m *Machine) Promise(now clock.Instant, p Promise, follows bool) bool {
 		p.Seq = p.Inherit.Seq
 	}
 	switch {
-	case !m.known || m.rootErr != nil && !m.RootGone() || m.r.version == 0 || p.Cluster != root.Cluster:
+	case !m.known || m.rootErr != nil || !root.Claimed() || p.Cluster != root.Cluster:
 		return false
 	case m.on(rules.PromiseTerm) && !follows:
 		return false // the request is not from this node's leader (W1 a)

@@ -184,15 +184,12 @@ func TestFormerLeaderReportsItsWrites(t *testing.T) {
 }
 
 func TestPromiseAfterRootIsLost(t *testing.T) {
-	deleted, replaced := &arbiter.DamagedError{Deleted: true}, &arbiter.DamagedError{}
 	for name, tt := range map[string]struct {
 		reads []error
 		want  bool
 	}{
-		"deleted":                {[]error{deleted, errDisconnected, deleted}, true},
-		"replaced":               {[]error{replaced}, false},
-		"deleted, then replaced": {[]error{deleted, replaced}, false},
-		"replaced, then deleted": {[]error{replaced, deleted}, false},
+		"outage": {[]error{errDisconnected}, true},
+		"lost":   {[]error{&arbiter.DamagedError{}, errDisconnected}, false},
 	} {
 		w := newHarness(t)
 		w.raftRoot()

@@ -1,7 +1,6 @@
 package authority
 
 import (
-	"slices"
 	"time"
 
 	"github.com/coordd/coordd/leases"
@@ -9,14 +8,6 @@ import (
 
 // RecoveryEpochs is how far a recovery raises the last known epoch (N6, section 7a).
 const RecoveryEpochs = 1 << 10
-
-// needsBackup reports whether a backup of old is too outdated to recover r from. Most changes of
-// the epoch need none, which keeps the backup off the path of a takeover.
-func (r *Root) needsBackup(old *Root) bool {
-	const step = RecoveryEpochs / 2
-	return r.Epoch/step != old.Epoch/step || r.Level != old.Level || !slices.Equal(r.Candidates, old.Candidates) ||
-		!slices.EqualFunc(r.Members, old.Members, func(a, b Member) bool { return a.Name == b.Name })
-}
 
 // Recovered returns the root register that replaces a lost one. It gives authority to a new group
 // that never has a leader, so nothing is served until a candidate takes over (S87).

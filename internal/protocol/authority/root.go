@@ -4,6 +4,7 @@
 package authority
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -29,7 +30,7 @@ const (
 )
 
 // Root is the content of a cluster's root register, stored as JSON. The protocol's seq is the
-// register's version.
+// register's version. A root register that no cluster has claimed has only Cluster and Params.
 type Root struct {
 	Format     int          `json:"format"`
 	Cluster    leases.ID    `json:"cluster"`
@@ -64,9 +65,6 @@ type Root struct {
 	// RecoveredAtMs is the time of that recovery by the operator's clock, in Unix milliseconds.
 	RecoveredAtMs int64 `json:"recovered_at_ms,omitempty"`
 
-	// Revision is the register version of the last change that the backup must include.
-	Revision arbiter.Version `json:"revision,omitempty"`
-
 	// ProofKey is secret, so only Encode writes it.
 	ProofKey proof.Key `json:"-"`
 }
@@ -87,7 +85,7 @@ type storedRoot struct {
 	ProofKey *proof.Key `json:"proof_key"`
 }
 
-// Params are cluster-wide settings that are fixed at bootstrap.
+// Params are cluster-wide settings that are fixed when the arbiter is initialized.
 type Params struct {
 	LeaseMs       int64         `json:"lease_ms"` // authority lease
 	MaxClockDrift float64       `json:"max_clock_drift"`
@@ -103,6 +101,17 @@ const (
 	MaxLease       = time.Minute
 	DefaultCeiling = 30 * time.Second
 )
+
+// NewParams returns Params in which the defaults replace zero values.
+func NewParams(lease, minGrace time.Duration, shards leases.Shards) Params {
+	return Params{
+		LeaseMs: cmp.Or(lease, DefaultLease).Milliseconds(), MinGraceMs: cmp.Or(minGrace, DefaultCeiling).Milliseconds(),
+		MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
+		Shards: leases.Shards{
+			Count: cmp.Or(shards.Count, leases.DefaultShards), Bytes: cmp.Or(shards.Bytes, leases.DefaultShardBytes),
+		},
+	}
+}
 
 // CallTimeout returns the timeout for one arbiter request. It is shorter than the interval between
 // the leader's writes, which is a quarter of the authority lease.
@@ -154,6 +163,9 @@ const (
 	Adopted   Reason = "adopted"   // an arbiter was added to a running cluster
 	Recovery  Reason = "recovery"  // an operator rebuilt the registers
 )
+
+// Claimed reports whether a cluster has bootstrapped in the arbiter or adopted it.
+func (r *Root) Claimed() bool { return r.Mode != "" || r.Epoch > 0 }
 
 // Ceiling returns the TTL ceiling.
 func (r *Root) Ceiling() time.Duration { return time.Duration(r.CeilingMs) * time.Millisecond }
@@ -210,7 +222,7 @@ var ErrForeign = errors.New("the arbiter's root register does not belong to this
 // ErrRemoved means that an operator removed this member from the cluster.
 var ErrRemoved = errors.New("removed from the cluster")
 
-const foreignRootHint = "use a different cluster name or arbiter table"
+const foreignRootHint = "check --arbiter and --arbiter-id"
 
 // Encode returns the JSON to store in the root register.
 func (r Root) Encode() []byte {
@@ -265,9 +277,9 @@ func (r *Root) validate() error {
 	switch {
 	case r.Format != rootFormat:
 		return invalid("format", r.Format, fmt.Sprint(rootFormat))
-	case r.Cluster.IsZero() || r.Group.IsZero():
+	case r.Cluster.IsZero() || r.Claimed() && r.Group.IsZero():
 		return invalid("cluster or group", "none", "a nonzero 16-byte ID")
-	case r.ProofKey.IsZero():
+	case r.Claimed() && r.ProofKey.IsZero():
 		return invalid("proof_key", "none", "64 hexadecimal digits")
 	case p.Lease() < MinLease || p.Lease() > MaxLease:
 		return invalid("lease_ms", p.LeaseMs, fmt.Sprintf("%d to %d", MinLease.Milliseconds(), MaxLease.Milliseconds()))
@@ -280,6 +292,7 @@ func (r *Root) validate() error {
 	case p.Shards.Bytes < leases.MinShardBytes || p.Shards.Bytes > leases.MaxShardBytes:
 		return invalid("shard bytes", p.Shards.Bytes,
 			fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
+	case !r.Claimed():
 	case r.Ceiling() < leases.MinTTL || r.Ceiling() > leases.MaxTTL || p.MinGrace() < leases.MinTTL ||
 		p.MinGrace() > leases.MaxTTL:
 		return invalid("TTL ceiling", r.Ceiling(), fmt.Sprintf("%v to %v", leases.MinTTL, leases.MaxTTL))
@@ -294,34 +307,21 @@ func (r *Root) validate() error {
 	return nil
 }
 
-// DefaultName is a cluster's default name in the arbiter.
-const DefaultName = "coordd"
+// Keys in the arbiter.
+const (
+	RootKey     = "root"
+	ShardPrefix = "shard/"
+)
 
-// NameFlag returns what a suggested coordd arbiter command needs to select a cluster, with a leading space.
-func NameFlag(name string) string {
-	if name == "" || name == DefaultName {
-		return ""
-	}
-	return " --name " + name
-}
-
-// RootKey returns the key of the root register for the named cluster.
-func RootKey(name string) string { return name + "/root" }
-
-// ShardKey returns the key of a shard. It includes the cluster ID so that a new cluster with the
-// same name never reads the old one's shards.
-func ShardKey(name string, cluster leases.ID, shard uint32) string {
-	return fmt.Sprintf("%s/%v/shard/%04d", name, cluster, shard)
-}
+// ShardKey returns the key of a shard.
+func ShardKey(shard uint32) string { return fmt.Sprintf("%s%04d", ShardPrefix, shard) }
 
 // TurnsKey returns the key of the register that orders the waiters for a shard's names in fallback mode.
-func TurnsKey(name string, cluster leases.ID, shard uint32) string {
-	return fmt.Sprintf("%s/%v/turns/%04d", name, cluster, shard)
-}
+func TurnsKey(shard uint32) string { return fmt.Sprintf("turns/%04d", shard) }
 
 // register is a cached copy of the root register.
 type register struct {
 	version arbiter.Version
 	root    Root
-	data    []byte // encoded root; nil if absent
+	data    []byte // encoded root
 }

@@ -16,7 +16,7 @@ import (
 func (m *Machine) mayTakeOver(now clock.Instant) bool {
 	root := &m.r.root
 	switch {
-	case m.r.version == 0 || m.rootErr != nil || root.Epoch >= tokens.MaxEpoch:
+	case !root.Claimed() || m.rootErr != nil || root.Epoch >= tokens.MaxEpoch:
 		return false
 	case m.on(rules.Forced) && root.Mode == Raft && m.force != nil:
 		return true // an operator can use any node (V4)
@@ -147,7 +147,7 @@ func (f *forceRequest) unlessWritten(sent clock.Instant, version arbiter.Version
 
 // GraceRemaining returns the time left in the grace period, or 0. Another node may end it sooner.
 func (m *Machine) GraceRemaining(now clock.Instant) time.Duration {
-	if m.r.version == 0 || m.r.root.Mode != Fallback || m.r.root.GraceDone {
+	if m.r.root.Mode != Fallback || m.r.root.GraceDone {
 		return 0
 	}
 	return max(m.graceEnd().Sub(now), 1)
@@ -155,7 +155,7 @@ func (m *Machine) GraceRemaining(now clock.Instant) time.Duration {
 
 // graceEnd returns when this node may end the grace period, or 0 if there is none.
 func (m *Machine) graceEnd() clock.Instant {
-	if m.r.version == 0 || m.r.root.Mode != Fallback || m.r.root.GraceDone {
+	if m.r.root.Mode != Fallback || m.r.root.GraceDone {
 		return 0
 	}
 	if !m.on(rules.GraceWait) {

@@ -1,6 +1,8 @@
 package registers
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -16,53 +18,51 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// ErrNoRecord means that the arbiter has neither a root register nor its backup.
-var ErrNoRecord = errors.New("the arbiter has no record of this cluster")
+// ErrNoRecord means that a recovery has no copy of the root register, and too little to replace one.
+var ErrNoRecord = errors.New("no copy of the cluster's root register was found")
 
-var errChanged = &leases.UnavailableError{Reason: "the cluster changed during the recovery"}
-
-// Recovery rebuilds a cluster's registers in a higher epoch. Members may be running. Set the fields,
-// then call Plan and Apply.
+// Recovery rebuilds a cluster's registers in a higher epoch. Set the fields, then call Plan and Apply.
 type Recovery struct {
-	Store arbiter.Store
-	Name  string // of the cluster
+	// Copies are root registers from the stores and from members' snapshots. The newest valid one is used.
+	Copies []arbiter.Register
 	// Known is what the operator knows. Its epoch and TTL ceiling are lower limits for the recorded
-	// ones. The rest is used if there is no record, provided that it has an epoch and candidates.
+	// ones. The rest is used if there is no copy, provided that it has a cluster ID, an epoch and candidates.
 	Known authority.Root
 	Rules rules.Set
 
-	backup   arbiter.Register
-	next     authority.Root
-	recorded bool
+	next authority.Root
 }
 
-// Recorded reports whether Plan found a record of the cluster.
-func (r *Recovery) Recorded() bool { return r.recorded }
-
-// Plan returns the new root register without changing anything. now is the time of the recovery.
-func (r *Recovery) Plan(ctx context.Context, now time.Time) (_ authority.Root, err error) {
-	if r.backup, err = orDamaged(r.Store.Load(ctx, backupKey(r.Name))); err != nil {
-		return r.next, err
+// newest returns the last state of the cluster that a copy or the operator knows.
+func (r *Recovery) newest() (last authority.Root, _ error) {
+	var version arbiter.Version
+	for _, reg := range r.Copies {
+		root, err := authority.DecodeRoot(reg.Data)
+		switch want := cmp.Or(r.Known.Cluster, last.Cluster, root.Cluster); {
+		case errors.Is(err, leases.ErrUnreadable):
+			return last, err
+		case err != nil || !root.Claimed():
+		case root.Cluster != want:
+			return last, errs.Errorf(authority.ErrForeign, "found a root register of cluster %v instead of %v; "+
+				"check the stores' URLs, the files and --cluster-id", root.Cluster, want)
+		case cmp.Or(cmp.Compare(root.Epoch, last.Epoch), cmp.Compare(reg.Version, version)) > 0:
+			last, version = root, reg.Version
+		}
 	}
-	reg, err := orDamaged(r.Store.Load(ctx, authority.RootKey(r.Name)))
+	if last.Claimed() {
+		return last, nil
+	} else if last = r.Known; last.Cluster.IsZero() || last.Epoch == 0 || len(last.Candidates) == 0 {
+		return last, ErrNoRecord
+	}
+	last.ProofKey = proof.NewKey()
+	return last, nil
+}
+
+// Plan returns the new root register. now is the time of the recovery.
+func (r *Recovery) Plan(now time.Time) (authority.Root, error) {
+	last, err := r.newest()
 	if err != nil {
 		return r.next, err
-	}
-	last, _ := authority.DecodeRoot(r.backup.Data)
-	if root, err := authority.DecodeRoot(reg.Data); err == nil &&
-		(last.Epoch == 0 || root.Cluster == last.Cluster && root.Revision >= last.Revision) {
-		last = root
-	}
-	switch r.recorded = last.Epoch != 0; {
-	case !r.recorded && (r.Known.Epoch == 0 || len(r.Known.Candidates) == 0):
-		return r.next, ErrNoRecord
-	case !r.recorded:
-		if last = r.Known; last.Cluster.IsZero() {
-			last.Cluster = leases.NewID()
-		}
-		last.ProofKey = proof.NewKey()
-	case !r.Known.Cluster.IsZero() && r.Known.Cluster != last.Cluster:
-		return r.next, r.foreignError(last.Cluster)
 	}
 	if err := version.Current().Check("the cluster in the arbiter", last.Level); err != nil {
 		return r.next, err
@@ -72,79 +72,43 @@ func (r *Recovery) Plan(ctx context.Context, now time.Time) (_ authority.Root, e
 		return r.next, &leases.ExhaustedError{Resource: "epochs", Limit: uint64(tokens.MaxEpoch)}
 	}
 	r.next = last.Recovered(leases.NewID(), now)
-	r.next.Revision = arbiter.Version(r.next.Epoch) * generation
 	r.next.RunsLost, r.next.RecoveredAtMs = r.next.Epoch, now.UnixMilli() // a restored table may look intact (O5)
 	if !r.Rules.On(rules.RecoveryTakeover) {
 		r.next.Mode, r.next.Epoch = authority.Fallback, r.next.Epoch+1
 	}
-	if _, err := authority.DecodeRoot(r.next.Encode()); err != nil {
-		if invalid, ok := errors.AsType[*leases.InvalidError](err); ok {
-			err = invalid
-		}
-		return r.next, err
+	_, err = authority.DecodeRoot(r.next.Encode())
+	if invalid, ok := errors.AsType[*leases.InvalidError](err); ok {
+		err = invalid
 	}
-	return r.next, r.checkOwn(reg)
-}
-
-// checkOwn returns an error unless the recovery may overwrite a root register.
-func (r *Recovery) checkOwn(reg arbiter.Register) error {
-	if len(reg.Data) == 0 {
-		return nil
-	}
-	root, err := authority.DecodeRoot(reg.Data)
-	if err == nil && root.Cluster != r.next.Cluster {
-		return r.foreignError(root.Cluster)
-	}
-	return err
-}
-
-func (r *Recovery) foreignError(id leases.ID) error {
-	return errs.Errorf(authority.ErrForeign,
-		"%v: cluster %v uses this name; "+
-			"if it was started by mistake, stop its members and delete the items that have its ID (%s, %s)",
-		authority.ErrForeign, id, authority.RootKey(r.Name), backupKey(r.Name))
+	return r.next, err
 }
 
 // Apply writes the registers. After an error, plan and apply again.
-func (r *Recovery) Apply(ctx context.Context) error {
-	// The backup comes first, so that members can no longer change what the plan relies on.
-	w := arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: r.backup.Nonce, Data: r.next.Encode()}
-	if err := r.Store.CompareAndSwap(ctx, backupKey(r.Name), r.backup.Version, w); errors.Is(err, arbiter.ErrConflict) {
-		return errChanged
-	} else if err != nil {
-		return err
-	}
-	// Sealing stops members that still serve an old fallback epoch (S86).
-	sealed := table.EncodeShard(table.Shard{Epoch: r.next.RaftEpoch})
-	for i := uint32(0); r.Rules.On(rules.RecoverySeals) && i < r.next.Params.Shards.Count; i++ {
-		if err := r.replace(ctx, authority.ShardKey(r.Name, r.next.Cluster, i), sealed); err != nil {
+func (r *Recovery) Apply(ctx context.Context, s arbiter.Store) error {
+	if r.Rules.On(rules.RecoverySeals) { // this stops a member that still serves an old fallback epoch (S86)
+		sealed := table.EncodeShard(table.Shard{Epoch: r.next.RaftEpoch})
+		seal := func(ctx context.Context, key string) error { return r.replace(ctx, s, key, sealed) }
+		if err := forShards(ctx, r.next, seal); err != nil {
 			return err
 		}
 	}
-	if err := r.replace(ctx, shardsKey(r.Name, r.next.Cluster), nil); err != nil {
-		return err
-	}
-	if err := r.replace(ctx, authority.RootKey(r.Name), w.Data); err != nil {
-		return err
-	}
-	// This keeps a member with a mistyped name from starting the first cluster. An error must not repeat the recovery.
-	_ = arbiter.MarkUsed(ctx, r.Store, r.Name)
-	return nil
+	return r.replace(ctx, s, authority.RootKey, r.next.Encode())
 }
 
 // replace writes a register with a version above all earlier ones, so that no delayed write matches.
-func (r *Recovery) replace(ctx context.Context, key string, data []byte) error {
-	w := arbiter.Write{Nonce: arbiter.NewNonce(), Data: data, Version: r.next.Revision}
+func (r *Recovery) replace(ctx context.Context, s arbiter.Store, key string, data []byte) error {
+	w := arbiter.Write{Nonce: arbiter.NewNonce(), Data: data, Version: arbiter.Version(r.next.RaftEpoch) * generation}
 	for {
-		reg, err := r.Store.Load(ctx, key)
-		if err == nil && reg.Version >= w.Version {
-			return errChanged // by a later recovery
+		reg, err := s.Load(ctx, key)
+		if err == nil && reg.Version == w.Version && bytes.Equal(reg.Data, data) {
+			return nil // from an interrupted attempt
+		} else if err == nil && reg.Version >= w.Version {
+			return errs.Errorf(leases.ErrInvalid, "register %s is from a recovery in epoch %d or later; "+
+				"pass a newer copy of the root register, or a higher --last-epoch", key, reg.Version/generation)
 		}
-		if reg, err = orDamaged(reg, err); err == nil && key == authority.RootKey(r.Name) {
-			err = r.checkOwn(reg)
-		}
+		reg, err = orDamaged(reg, err)
 		if w.Replaces = reg.Nonce; err == nil {
-			err = r.Store.CompareAndSwap(ctx, key, reg.Version, w)
+			err = s.CompareAndSwap(ctx, key, reg.Version, w)
 		}
 		if !errors.Is(err, arbiter.ErrConflict) {
 			return err

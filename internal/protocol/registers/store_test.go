@@ -3,36 +3,42 @@ package registers
 import (
 	"context"
 	"errors"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
-	"github.com/coordd/coordd/internal/protocol/floors"
+	"github.com/coordd/coordd/internal/testing/backuptest"
 	"github.com/coordd/coordd/leases"
 )
 
-const rootKey = "c/root"
+const rootKey = authority.RootKey
 
-func newStore(t *testing.T, table arbiter.Store) *Store {
-	return NewStore(t.Context(), Config{
-		Store: table, Name: "c", Timeout: func() time.Duration { return time.Hour },
-		Cluster: func() (leases.ID, bool) { return leases.ID{}, false },
-	})
+var params = authority.NewParams(0, 0, leases.Shards{Count: 2})
+
+func newTable(t *testing.T) *arbiter.Memory {
+	table := arbiter.NewMemory()
+	for key, data := range Initial(leases.ID{1}, params) {
+		want(t, table.CompareAndSwap(t.Context(), key, 0, arbiter.Write{Nonce: arbiter.NewNonce(), Data: data}), nil)
+	}
+	return table
 }
 
-func putRoot(t *testing.T, s arbiter.Store, cluster byte, from arbiter.Version, epoch uint32) error {
-	root := authority.Root{
+func newStore(table arbiter.Store) *Store {
+	return NewStore(Config{Store: table, Cluster: func() (leases.ID, bool) { return leases.ID{}, false }})
+}
+
+func encodeRoot(cluster byte, epoch uint32) []byte {
+	return authority.Root{
 		Cluster: leases.ID{cluster}, Group: leases.ID{1}, ProofKey: [32]byte{1}, Epoch: epoch, Mode: authority.Raft,
-		CeilingMs: 1000, Revision: from + 1,
-		Params: authority.Params{
-			LeaseMs: 1000, MinGraceMs: 1000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
-			Shards: leases.Shards{Count: 2, Bytes: 4096},
-		},
-	}
-	return s.CompareAndSwap(t.Context(), rootKey, from, arbiter.Write{Nonce: arbiter.NewNonce(), Data: root.Encode()})
+		CeilingMs: 1000, Params: params,
+	}.Encode()
+}
+
+func putRoot(t *testing.T, s arbiter.Store, cluster byte, from arbiter.Version) error {
+	w := arbiter.Write{Nonce: arbiter.NewNonce(), Data: encodeRoot(cluster, 1)}
+	return s.CompareAndSwap(t.Context(), rootKey, from, w)
 }
 
 func load(t *testing.T, s arbiter.Store, key string) error {
@@ -40,18 +46,14 @@ func load(t *testing.T, s arbiter.Store, key string) error {
 	return err
 }
 
-func recoverAll(t *testing.T, s arbiter.Store) error {
-	r := Recovery{Store: s, Name: "c"}
-	if _, err := r.Plan(t.Context(), time.Time{}); err != nil {
-		return err
-	}
-	if err := r.Apply(t.Context()); err != nil {
-		return err
-	}
-	if names, err := arbiter.Clusters(t.Context(), s); err != nil || len(names) != 1 {
-		t.Errorf("got the names %q, %v, want the recovered cluster's", names, err)
-	}
-	return nil
+// recoverAll recovers a table from what a node has saved.
+func recoverAll(t *testing.T, table arbiter.Store, node *Store) error {
+	saved, err := DecodeSnapshot(node.Snapshot().Encode())
+	want(t, err, nil)
+	r := Recovery{Copies: []arbiter.Register{{Version: saved.Version, Data: saved.Root}}}
+	_, err = r.Plan(time.Time{})
+	want(t, err, nil)
+	return r.Apply(t.Context(), table)
 }
 
 func want(t *testing.T, got, want error) {
@@ -61,152 +63,82 @@ func want(t *testing.T, got, want error) {
 	}
 }
 
-// before calls f before each request for key, and injects the fault that it returns.
-func before(table arbiter.Store, key string, f func() faulty.Kind) arbiter.Store {
-	s := faulty.New(table)
-	s.SetPlan(func(c faulty.Call) (fault faulty.Fault) {
-		if c.Key == key {
-			fault.Kind = f()
+func TestMissingRegisterIsLostAndNeverCreated(t *testing.T) {
+	for _, key := range []string{rootKey, authority.ShardKey(1)} {
+		table := newTable(t)
+		_, err := Verify(t.Context(), table)
+		want(t, err, nil)
+		table.Delete(key)
+		for from := range arbiter.Version(2) {
+			want(t, newStore(table).CompareAndSwap(t.Context(), key, from, arbiter.Write{}), arbiter.ErrDamaged)
 		}
-		return fault
-	})
-	return s
+		want(t, load(t, newStore(table), key), arbiter.ErrDamaged)
+		_, err = Verify(t.Context(), table)
+		want(t, err, arbiter.ErrDamaged)
+	}
 }
 
-func unreachable() faulty.Kind { return faulty.Unreachable }
-
-func TestConcurrentBootstrapIsNotALoss(t *testing.T) {
-	table := arbiter.NewMemory()
-	s := newStore(t, before(table, "c/backup", func() faulty.Kind {
-		_ = putRoot(t, newStore(t, table), 1, 0, 1)
-		return faulty.None
-	}))
-	want(t, putRoot(t, s, 2, 0, 1), arbiter.ErrConflict)
-	want(t, load(t, s, rootKey), nil)
-}
-
-func TestRootIsNotUsedBeforeItsBackup(t *testing.T) {
-	table := arbiter.NewMemory()
-	want(t, putRoot(t, table, 1, 0, 1), nil) // an interrupted bootstrap
-	s := newStore(t, before(table, "c/backup", unreachable))
-	want(t, load(t, s, rootKey), arbiter.ErrUnreachable)
-	want(t, putRoot(t, s, 1, 1, 2), arbiter.ErrUnknown)
-	want(t, load(t, newStore(t, table), rootKey), nil)
-	table.Delete(rootKey)
-	want(t, putRoot(t, newStore(t, table), 2, 0, 1), arbiter.ErrDamaged)
-}
-
-func TestDataDirectoryIsEvidenceOfARoot(t *testing.T) {
-	s := newStore(t, arbiter.NewMemory())
+func TestMemberOfAClusterRefusesAnUnclaimedRoot(t *testing.T) {
+	s := newStore(newTable(t))
 	s.cfg.Cluster = func() (leases.ID, bool) { return leases.ID{1}, true }
 	want(t, load(t, s, rootKey), arbiter.ErrDamaged)
 }
 
-func TestRecreatedRootIsNeitherUsedNorOverwritten(t *testing.T) {
-	table := arbiter.NewMemory()
-	s := newStore(t, table)
-	want(t, putRoot(t, s, 1, 0, 1), nil)
-	table.Delete(rootKey)
-	want(t, putRoot(t, table, 2, 0, 1), nil)
-	want(t, putRoot(t, s, 1, 1, 1), arbiter.ErrDamaged)
-	want(t, load(t, newStore(t, table), rootKey), arbiter.ErrDamaged)
-	want(t, recoverAll(t, table), authority.ErrForeign)
-	if reg, _ := table.Load(t.Context(), rootKey); reg.Version != 1 {
-		t.Errorf("the other cluster's root has version %d, want 1", reg.Version)
-	}
+func TestReplacedRootIsNotOverwritten(t *testing.T) {
+	table := newTable(t)
+	s, backup := newStore(table), backuptest.Take(table)
+	want(t, putRoot(t, s, 1, 1), nil)
+	backup.Restore(table, "")
+	want(t, putRoot(t, table, 1, 1), nil)
+	want(t, putRoot(t, s, 1, 2), arbiter.ErrDamaged)
 }
 
-func TestRestoredTableIsRefusedUntilRecovery(t *testing.T) {
-	table := arbiter.NewMemory()
-	s := newStore(t, table)
-	want(t, errors.Join(putRoot(t, s, 1, 0, 1), putRoot(t, s, 1, 1, 5000)), nil)
-	table.Delete(rootKey)
-	table.Delete("c/backup")
-	want(t, putRoot(t, newStore(t, table), 1, 0, 1), nil)
-	want(t, load(t, s, rootKey), arbiter.ErrDamaged)
-	want(t, load(t, newStore(t, table), rootKey), arbiter.ErrDamaged)
-
-	shard := authority.ShardKey("c", leases.ID{1}, 1)
-	want(t, recoverAll(t, before(table, shard, unreachable)), arbiter.ErrUnreachable)
-	want(t, load(t, s, rootKey), arbiter.ErrDamaged)
-	want(t, recoverAll(t, table), nil)
-	want(t, load(t, s, rootKey), nil)
-	if s.root.Epoch <= 5000 {
-		t.Errorf("got epoch %d, want more than 5000", s.root.Epoch)
-	}
-}
-
-func TestLostShardStaysLostWhenItsVersionCatchesUp(t *testing.T) {
-	table, shard := arbiter.NewMemory(), authority.ShardKey("c", leases.ID{1}, 1)
-	s := newStore(t, table)
-	want(t, putRoot(t, s, 1, 0, 1), nil)
-	want(t, s.CreateShards(s.root), nil)
-	table.Delete(shard)
-	want(t, s.CompareAndSwap(t.Context(), shard, 0, arbiter.Write{}), arbiter.ErrDamaged)
-	want(t, table.CompareAndSwap(t.Context(), shard, 0, arbiter.Write{Version: 9}), nil)
+func TestRestoredShardStaysLostUntilARecoveryFinishes(t *testing.T) {
+	table, shard := newTable(t), authority.ShardKey(1)
+	s, backup := newStore(table), backuptest.Take(table)
+	want(t, errors.Join(putRoot(t, s, 1, 1), s.CompareAndSwap(t.Context(), shard, 1, arbiter.Write{})), nil)
+	backup.Restore(table, shard)
+	want(t, load(t, s, shard), arbiter.ErrDamaged)
+	want(t, table.CompareAndSwap(t.Context(), shard, 1, arbiter.Write{Version: 9}), nil)
 	want(t, load(t, s, shard), arbiter.ErrDamaged)
 	want(t, s.Err(), arbiter.ErrDamaged)
-	want(t, errors.Join(recoverAll(t, table), load(t, s, rootKey), load(t, s, shard), s.Err()), nil)
-}
+	if got := s.Snapshot().Floors[shard]; got != 2 {
+		t.Errorf("other nodes learn the floor %d, want 2", got)
+	}
 
-func TestCreateShardsResumesAfterFailures(t *testing.T) {
-	table := faulty.New(arbiter.NewMemory())
-	s := newStore(t, table)
-	want(t, putRoot(t, s, 1, 0, 1), nil)
-	root := s.root
-	root.Params.Shards.Count = 100
-	var allowed atomic.Int64 // writes in this pass
-	table.SetPlan(func(c faulty.Call) (fault faulty.Fault) {
-		if c.Swap && allowed.Add(-1) < 0 {
-			fault.Kind = faulty.Throttled
-		}
-		return fault
+	interrupted := faulty.New(table)
+	interrupted.SetPlan(func(c faulty.Call) faulty.Fault {
+		return faulty.Fault{Kind: map[string]faulty.Kind{rootKey: faulty.Unreachable}[c.Key]}
 	})
-	for range 10 {
-		allowed.Store(10)
-		want(t, s.CreateShards(root), arbiter.ErrUnreachable)
-	}
-	allowed.Store(1) // for the record that all exist
-	want(t, s.CreateShards(root), nil)
+	want(t, recoverAll(t, interrupted, s), arbiter.ErrUnreachable)
+	want(t, recoverAll(t, table, s), nil)
+	want(t, recoverAll(t, table, s), leases.ErrInvalid) // the copy is now outdated
+	want(t, errors.Join(load(t, s, rootKey), load(t, s, shard), s.Err()), nil)
 }
 
-func TestRestartDoesNotHideARollback(t *testing.T) {
-	table := arbiter.NewMemory()
-	s := newStore(t, table)
-	want(t, putRoot(t, s, 1, 0, 1), nil)
-	same := arbiter.Write{Data: s.root.Encode()}
-	want(t, s.CompareAndSwap(t.Context(), rootKey, 1, same), nil)
-	table.Delete(rootKey)
-	for from := range arbiter.Version(3) {
-		want(t, table.CompareAndSwap(t.Context(), rootKey, from, same), nil)
-		want(t, load(t, s, rootKey), arbiter.ErrDamaged)
-		want(t, load(t, newStore(t, table), rootKey), arbiter.ErrDamaged)
-	}
-}
-
-func TestLateResponseDoesNotInvalidateARecovery(t *testing.T) {
-	table := arbiter.NewMemory()
-	s := newStore(t, table)
-	want(t, putRoot(t, s, 1, 0, 1), nil)
-	sent := s.floor(rootKey)
-	want(t, errors.Join(recoverAll(t, table), load(t, s, rootKey)), nil)
-	want(t, s.CompareAndSwap(t.Context(), rootKey, s.rootAt.version, arbiter.Write{Data: s.root.Encode()}), nil)
-	want(t, s.verify(rootKey, sent, arbiter.Register{}), arbiter.ErrDamaged)
-	want(t, load(t, newStore(t, table), rootKey), nil)
-}
-
-func TestLossAfterARecoveryLeavesEvidence(t *testing.T) {
-	table := arbiter.NewMemory()
-	s := newStore(t, table)
-	want(t, putRoot(t, s, 1, 0, 1), nil)
-	for range 3 {
-		want(t, errors.Join(recoverAll(t, table), load(t, s, rootKey)), nil)
-		table.Delete(rootKey)
-		table.Delete("c/backup")
-		for range 2 * authority.RecoveryEpochs { // polling must not rule out the next recovery
-			want(t, load(t, s, rootKey), arbiter.ErrDamaged)
+func TestRecoveryStartsFromTheNewestCopy(t *testing.T) {
+	unclaimed := Initial(leases.ID{3}, params)[rootKey]
+	known := authority.Root{Cluster: leases.ID{1}, Epoch: 7, Candidates: []string{"n1"}, Params: params, CeilingMs: 1000}
+	for name, tt := range map[string]struct {
+		copies [][]byte
+		known  authority.Root
+		epoch  uint32
+		err    error
+	}{
+		"several":       {copies: [][]byte{encodeRoot(1, 2), encodeRoot(1, 5000), encodeRoot(1, 3), nil}, epoch: 5000},
+		"a later epoch": {copies: [][]byte{encodeRoot(1, 2)}, known: authority.Root{Epoch: 9}, epoch: 9},
+		"two clusters":  {copies: [][]byte{encodeRoot(1, 2), encodeRoot(2, 2)}, err: authority.ErrForeign},
+		"none":          {copies: [][]byte{unclaimed}, known: authority.Root{Epoch: 9}, err: ErrNoRecord},
+		"the operator":  {copies: [][]byte{unclaimed}, known: known, epoch: 7},
+	} {
+		r := Recovery{Known: tt.known}
+		for _, data := range tt.copies {
+			r.Copies = append(r.Copies, arbiter.Register{Data: data})
 		}
-		want(t, putRoot(t, newStore(t, table), 2, 0, 1), arbiter.ErrDamaged)
+		got, err := r.Plan(time.Time{})
+		if !errors.Is(err, tt.err) || err == nil && got.Epoch != tt.epoch+authority.RecoveryEpochs {
+			t.Errorf("%s: got epoch %d and %v", name, got.Epoch, err)
+		}
 	}
 }
 
@@ -232,9 +164,9 @@ func (c corrupt) CompareAndSwap(ctx context.Context, key string, from arbiter.Ve
 }
 
 func TestDamagedHeartbeatNeedsNoRecovery(t *testing.T) {
-	table, key := arbiter.NewMemory(), authority.HeartbeatKey("c", leases.ID{1}, "n1")
+	table, key := arbiter.NewMemory(), authority.HeartbeatKey("n1")
 	want(t, table.CompareAndSwap(t.Context(), key, 0, arbiter.Write{Version: 7}), nil)
-	s := newStore(t, corrupt{table, &arbiter.DamagedError{Key: key, Version: 7}})
+	s := newStore(corrupt{table, &arbiter.DamagedError{Key: key, Version: 7}})
 	if reg, err := s.Load(t.Context(), key); err != nil || reg.Version != 7 {
 		t.Errorf("got version %d and error %v, want version 7", reg.Version, err)
 	}
@@ -249,12 +181,12 @@ func TestDamagedHeartbeatNeedsNoRecovery(t *testing.T) {
 
 // The advice to recover would keep the wrong cluster.
 func TestRestartedNodeLeavesAForeignRootToTheStateMachine(t *testing.T) {
-	table, s := arbiter.NewMemory(), newStore(t, nil)
-	s.cfg.Store, s.cfg.Floors = table, new(floors.Table)
+	table := newTable(t)
+	s := newStore(table)
 	s.cfg.Cluster = func() (leases.ID, bool) { return leases.ID{1}, true }
-	s.shared().Raise(rootKey, 100)
-	want(t, putRoot(t, table, 2, 0, 1), nil)
+	s.Raise(Floors{rootKey: 100})
+	want(t, putRoot(t, table, 2, 1), nil)
 	want(t, load(t, s, rootKey), nil)
-	want(t, putRoot(t, table, 1, 1, 1), nil)
+	want(t, putRoot(t, table, 1, 2), nil)
 	want(t, load(t, s, rootKey), arbiter.ErrDamaged)
 }

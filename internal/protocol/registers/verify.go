@@ -2,58 +2,58 @@ package registers
 
 import (
 	"context"
-	"fmt"
-	"slices"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/leases"
 )
 
-// Verify checks that the named cluster still has its root register and shards. It changes nothing, and
-// members may be running. It returns an *arbiter.DamagedError for the first register that was deleted or is
-// damaged, and ErrNoRecord if nothing shows that the cluster has existed. It does not detect a rollback.
-func Verify(ctx context.Context, s arbiter.Store, name string) error {
-	// Evidence is written after the register that it proves. Reading it first tells a loss from a bootstrap.
-	clusters, err := arbiter.Clusters(ctx, s)
-	if err != nil {
-		return err
+// Initial returns the registers of a new arbiter, by key: empty shards, and a root register that is unclaimed.
+func Initial(cluster leases.ID, p authority.Params) map[string][]byte {
+	all := map[string][]byte{authority.RootKey: authority.Root{Cluster: cluster, Params: p}.Encode()}
+	for i := range p.Shards.Count {
+		all[authority.ShardKey(i)] = nil
 	}
-	backup, err := orDamaged(s.Load(ctx, backupKey(name)))
-	if err != nil {
-		return err
-	}
-	reg, err := s.Load(ctx, authority.RootKey(name))
-	switch {
-	case err != nil:
-		return err
-	case reg.Version == 0 && backup.Version == 0 && !slices.Contains(clusters, name):
-		return ErrNoRecord
-	case reg.Version == 0:
-		return deletedError(authority.RootKey(name))
-	}
-	root, err := authority.DecodeRoot(reg.Data)
-	if err != nil {
-		return fmt.Errorf("cannot decode register %s: %w", authority.RootKey(name), err)
-	}
-	if created, err := orDamaged(s.Load(ctx, shardsKey(name, root.Cluster))); err != nil || created.Version == 0 {
-		return err
-	}
-	const batch = 16
-	for first := uint32(0); first < root.Params.Shards.Count; first += batch {
-		err := forShards(root, name, first, batch, func(key string) error {
-			reg, err := s.Load(ctx, key)
-			if err == nil && reg.Version == 0 {
-				return deletedError(key)
-			}
-			return err
-		})
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+	return all
 }
 
-func deletedError(key string) error {
-	return &arbiter.DamagedError{Key: key, Problem: "is missing, but this cluster has used it", Deleted: true}
+// LoadRoot reads the root register. It returns an *arbiter.DamagedError if that is missing or damaged.
+func LoadRoot(ctx context.Context, s arbiter.Store) (authority.Root, error) {
+	reg, err := loadExisting(ctx, s, authority.RootKey)
+	if err != nil {
+		return authority.Root{}, err
+	}
+	return authority.DecodeRoot(reg.Data)
+}
+
+// Verify is like LoadRoot, but also checks the shards. Members may be running. It does not detect a rollback.
+func Verify(ctx context.Context, s arbiter.Store) (authority.Root, error) {
+	root, err := LoadRoot(ctx, s)
+	if err != nil {
+		return root, err
+	}
+	return root, forShards(ctx, root, func(ctx context.Context, key string) error {
+		_, err := loadExisting(ctx, s, key)
+		return err
+	})
+}
+
+func loadExisting(ctx context.Context, s arbiter.Store, key string) (arbiter.Register, error) {
+	reg, err := s.Load(ctx, key)
+	if err == nil && reg.Version == 0 {
+		err = missingError(key)
+	}
+	return reg, err
+}
+
+// forShards calls f concurrently with the key of each shard, until a call fails.
+func forShards(ctx context.Context, root authority.Root, f func(_ context.Context, key string) error) error {
+	calls, ctx := errgroup.WithContext(ctx)
+	calls.SetLimit(16)
+	for i := range root.Params.Shards.Count {
+		calls.Go(func() error { return f(ctx, authority.ShardKey(i)) })
+	}
+	return calls.Wait()
 }

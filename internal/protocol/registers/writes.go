@@ -16,7 +16,7 @@ import (
 type WriteMonitor struct {
 	arbiter.Store
 	Clock     clock.Clock
-	Tolerance time.Duration // how long writes must keep failing before Err reports it
+	Tolerance func() time.Duration // how long writes must keep failing before Err reports it
 
 	mu           sync.Mutex    // guards the fields below
 	last         clock.Instant // end of the latest write
@@ -49,7 +49,7 @@ func (m *WriteMonitor) Succeeded(within time.Duration) bool {
 }
 
 // Err returns an error if all writes have failed for at least Tolerance.
-func (m *WriteMonitor) Err() error { return m.ErrAfter(m.Tolerance) }
+func (m *WriteMonitor) Err() error { return m.ErrAfter(m.Tolerance()) }
 
 // ErrAfter is like Err with another tolerance.
 func (m *WriteMonitor) ErrAfter(tolerance time.Duration) error {

@@ -71,8 +71,6 @@ const (
 	InheritedVoters
 	// InheritedCeiling: such a window grants no TTL above the lowest TTL ceiling (W11, S97).
 	InheritedCeiling
-	// LostRootPromises: promises keep a window open after R was deleted (section 7a, V33).
-	LostRootPromises
 	// CandidatesSent: a candidate counts as soon as the write that adds it is sent (W1, S5).
 	CandidatesSent
 	// CandidatesVoters: a node becomes a takeover candidate before it becomes a voter (W6).
@@ -93,8 +91,6 @@ const (
 	RebootstrapRecheck
 	// OwnerTerm: a leader stops writing R once a leader of a later term has written it (W1).
 	OwnerTerm
-	// ParamsOfRoot: L comes from R, not from the node's configuration (section 2, S20).
-	ParamsOfRoot
 	// WindowBarrier: a term's first window opens only after the table has caught up (W1, S6).
 	WindowBarrier
 	// WindowTerm: a window is valid only in the term that opened it (W1, S7).
@@ -207,8 +203,6 @@ const (
 	Sealing
 	// ExportCurrent: failback imports only shards written since Raft last served (F2, S12).
 	ExportCurrent
-	// RootBackup: no node bootstraps while a backup of R exists (section 7a, S84).
-	RootBackup
 	// ShardsCreated: shards are created in advance, so that a missing one counts as lost (S85).
 	ShardsCreated
 	// RecoverySeals: a recovery seals every shard before it writes R (section 7a, S86).
@@ -297,6 +291,8 @@ const (
 	ChangeOverlaps
 	// RecordOwner: a record counts only for the store that it names (P10).
 	RecordOwner
+	// MergedBallot: a write that skips P1 at an only store takes a ballot above the store's promise (P11).
+	MergedBallot
 
 	// Checkpoints (docs/design/state-replication.md).
 

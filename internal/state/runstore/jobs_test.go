@@ -454,7 +454,7 @@ func TestDamagedListIsRebuilt(t *testing.T) {
 
 func TestWipedTableIsNotAnEmptyListOfJobs(t *testing.T) {
 	f := newFixture(t)
-	f.cfg.Recovery = func(context.Context) (Recovery, error) { return Recovery{}, &arbiter.DamagedError{Deleted: true} }
+	f.cfg.Recovery = func(context.Context) (Recovery, error) { return Recovery{}, &arbiter.DamagedError{} }
 	if jobs, err := f.Jobs(t.Context(), ""); !errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("got %v and %v, want an error", jobs, err)
 	}
@@ -479,7 +479,7 @@ func TestRunsDoNotDependOnTheList(t *testing.T) {
 			if startIsListed {
 				f.Start(ctx, f.grant(f.hoursAgo(0)), false)
 			}
-			f.hang("c/jobs/")
+			f.hang("jobs/")
 			first, second := f.complete(t, f.hoursAgo(0)), f.complete(t, f.hoursAgo(0))
 			_, err := f.Clear(ctx, "job", f.hoursAgo(0))
 			if err != nil || !first || second ||

@@ -33,8 +33,8 @@ type resumption struct {
 const resumptionKey = "runs/resumed"
 
 // Paused reports whether the recovery in the given epoch still pauses all jobs.
-func Paused(ctx context.Context, store arbiter.Store, cluster string, epoch uint32) (bool, error) {
-	s := New(ctx, Config{Arbiter: func() (arbiter.Store, error) { return store, nil }, Cluster: cluster})
+func Paused(ctx context.Context, store arbiter.Store, epoch uint32) (bool, error) {
+	s := New(ctx, Config{Arbiter: func() (arbiter.Store, error) { return store, nil }})
 	var r resumption
 	err := s.read(ctx, resumptionKey, &r.register, &r)
 	return r.Epoch != epoch, err

@@ -32,7 +32,7 @@ func TestResultPausesItsJobFirst(t *testing.T) {
 		f, ctx := newFixture(t), t.Context()
 		h, result := f.grant("k"), runs.Result{Pause: "no state"}
 		f.Start(ctx, h, false)
-		f.hang("c/job/")
+		f.hang("job/")
 		if _, err := f.Finish(ctx, h, 1, result); err == nil || f.summary(t) != ", 0 started" {
 			t.Fatalf("got %v and %q, want no result without the pause", err, f.summary(t))
 		}

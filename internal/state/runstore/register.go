@@ -30,7 +30,7 @@ func (s *Store) read(ctx context.Context, key string, r *register, content any) 
 	if r.store, err = s.cfg.Arbiter(); err != nil {
 		return err
 	}
-	r.key = s.cfg.Cluster + "/" + key
+	r.key = key
 	r.stored, err = r.store.Load(ctx, r.key)
 	if d, ok := errors.AsType[*arbiter.DamagedError](err); ok {
 		r.stored, r.damaged = arbiter.Register{Version: d.Version}, true

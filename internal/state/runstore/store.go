@@ -44,10 +44,9 @@ type Leases interface {
 type Config struct {
 	// Arbiter returns the registers, or the reason why there are none.
 	Arbiter   func() (arbiter.Store, error)
-	Cluster   string // the cluster's name in the arbiter
 	Leases    Leases
 	Retention time.Duration
-	// Recovery returns the last recovery. It must read the arbiter, and fail if that is lost and not yet recovered.
+	// Recovery returns the last recovery. It must fail while the root register is known to be lost.
 	Recovery func(context.Context) (Recovery, error)
 	Now      func() time.Time // for schedules, retention and display
 	// Rule identifies the policy rule of a request's caller.

@@ -40,7 +40,7 @@ func newFixture(t *testing.T) *fixture {
 	f := &fixture{memory: arbiter.NewMemory(), now: time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)}
 	f.arbiter = faulty.New(f.memory)
 	f.Store = New(t.Context(), Config{
-		Arbiter: func() (arbiter.Store, error) { return f.arbiter, nil }, Cluster: "c", Leases: f,
+		Arbiter: func() (arbiter.Store, error) { return f.arbiter, nil }, Leases: f,
 		Retention: runs.DefaultRetention, Now: func() time.Time { return f.now },
 		Recovery: func(context.Context) (Recovery, error) { return f.recovery, nil },
 	})
@@ -279,7 +279,7 @@ type auditor struct {
 func (a *auditor) CompareAndSwap(ctx context.Context, key string, from arbiter.Version, w arbiter.Write) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if err := a.Store.CompareAndSwap(ctx, key, from, w); err != nil || !strings.HasPrefix(key, "c/runs/") {
+	if err := a.Store.CompareAndSwap(ctx, key, from, w); err != nil || !strings.HasPrefix(key, "runs/") {
 		return err
 	}
 	var b bucket
@@ -316,7 +316,7 @@ func simulate(t *testing.T, seed uint64, without rules.Set) (violations []string
 		audit := &auditor{Store: f.memory, succeeded: map[tokens.Token]bool{}}
 		f.cfg.Rules, f.arbiter = without, faulty.New(audit)
 		f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
-			if strings.HasPrefix(c.Key, "c/jobs/") { // its writes run beside others, and would reorder the faults
+			if strings.HasPrefix(c.Key, "jobs/") { // its writes run beside others, and would reorder the faults
 				return faulty.Fault{}
 			}
 			kinds := []faulty.Kind{

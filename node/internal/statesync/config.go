@@ -48,9 +48,8 @@ type Membership interface {
 	AddressOf(id string) string // empty if unknown
 	Hint(identity.Member)       // records an address learned through gossip
 	GossipSeeds() []string
-	// Arbiter returns the store and the key prefix for watermarks. The store is nil if the cluster
-	// has no arbiter.
-	Arbiter() (store arbiter.Store, prefix string)
+	// Arbiter returns the store for watermarks, or nil if the cluster has no arbiter.
+	Arbiter() arbiter.Store
 	// Paused reports whether a recovery of the arbiter, which may have lost registers, still pauses restores.
 	Paused(context.Context) (bool, error)
 }

@@ -150,7 +150,7 @@ func TestRestoredCheckpointsFollowMembership(t *testing.T) {
 }
 
 func (*fakeNode) Paused(context.Context) (bool, error)                      { return false, nil }
-func (*fakeNode) Arbiter() (arbiter.Store, string)                          { return nil, "" }
+func (*fakeNode) Arbiter() arbiter.Store                                    { return nil }
 func (*fakeNode) VerifyCurrent(context.Context, string, tokens.Token) error { return nil }
 
 // longUptime is the clock of a machine that started long ago.

@@ -25,10 +25,7 @@ const (
 
 // watermarks stores one watermark per checkpoint in the arbiter. A watermark only increases, and it
 // always names a write that a member has stored, so a register write that lands late is harmless.
-type watermarks struct {
-	store  arbiter.Store
-	prefix string
-}
+type watermarks struct{ store arbiter.Store }
 
 // watermarkData is the content of a register. Lease and Name are for operators.
 type watermarkData struct {
@@ -43,14 +40,14 @@ type watermarkData struct {
 
 // watermarks returns nil if the cluster has no arbiter.
 func (s *Syncer) watermarks() *watermarks {
-	if store, prefix := s.cfg.Membership.Arbiter(); store != nil {
-		return &watermarks{store, prefix}
+	if store := s.cfg.Membership.Arbiter(); store != nil {
+		return &watermarks{store}
 	}
 	return nil
 }
 
 func (m *watermarks) key(k checkpoints.Key) string {
-	return fmt.Sprintf("%s%x", m.prefix, sha256.Sum256(checkpointsync.AppendKey(nil, k)))
+	return fmt.Sprintf("checkpoints/%x", sha256.Sum256(checkpointsync.AppendKey(nil, k)))
 }
 
 // load returns a key's watermark and the version that a write must replace.
@@ -78,13 +75,8 @@ func (m *watermarks) load(
 func (s *Syncer) loadForRead(ctx context.Context, m *watermarks, k checkpoints.Key) checkpointsync.LoadedWatermark {
 	ctx, cancel := optionalContext(ctx)
 	defer cancel()
-	loaded := make(chan checkpointsync.LoadedWatermark, 1)
-	go func() { // a slow arbiter leaves no time for two round trips
-		mark, _, _ := m.load(ctx, k) // mark shows a failure
-		loaded <- mark
-	}()
+	mark, _, _ := m.load(ctx, k) // mark shows a failure
 	paused, err := s.cfg.Membership.Paused(ctx)
-	mark := <-loaded
 	mark.Paused, mark.Unavailable = paused, mark.Unavailable || paused || err != nil
 	return mark
 }

@@ -21,8 +21,8 @@ type soleMember struct {
 	store arbiter.Store
 }
 
-func (n soleMember) Members() []peers.Member          { return n.fakeNode.Members()[:1] }
-func (n soleMember) Arbiter() (arbiter.Store, string) { return n.store, "checkpoints/" }
+func (n soleMember) Members() []peers.Member { return n.fakeNode.Members()[:1] }
+func (n soleMember) Arbiter() arbiter.Store  { return n.store }
 
 func TestOnlyLocalPutsGoWithoutTheArbiter(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {

@@ -18,10 +18,14 @@ import (
 	"github.com/coordd/coordd/arbiter/dynamodb"
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/errs"
-	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
 )
+
+// singleLimits rates an only store.
+var singleLimits = check.Limits{
+	Warn:   dynamodb.DefaultTimeout / 4,
+	Reason: fmt.Sprintf("calls time out after %v, including retries", dynamodb.DefaultTimeout),
+}
 
 // replicatedLimits rates one store of several.
 var replicatedLimits = check.Limits{
@@ -32,49 +36,37 @@ var replicatedLimits = check.Limits{
 func newArbiterCheck() *cobra.Command {
 	var (
 		store cli.ArbiterFlags
-		lease time.Duration
 		out   cli.Output
 	)
 	cmd := &cobra.Command{
 		Use:   "check",
 		Short: "Check that this machine can use the arbiter",
 		Long: `Checks each store's settings, then tests reads and conditional writes on a
-` + "scratch register (" + check.ScratchKey + `). With several stores, it also checks that each
-has a vote. It then looks for deleted root registers and shards. Run it on every
-member's machine.`,
-		Example: `  coordd arbiter check --table coordd --region eu-central-1
+` + "scratch register (" + check.ScratchKey + `). It then checks that each store has a vote, and
+that no root register or shard is lost. Run it on every member's machine.`,
+		Example: `  coordd arbiter check --config /etc/coordd/coordd.yaml
   coordd arbiter check --arbiter dynamodb://coordd --arbiter azblob://acme/coordd
   coordd arbiter check -o json | jq -r .result`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := validateLease(lease); err != nil {
-				return err
-			}
-			store.Timeout = min(dynamodb.DefaultTimeout, authority.CallTimeout(lease))
-			limits := check.Limits{
-				Warn: store.Timeout / 4, Reason: fmt.Sprintf("calls time out after %v, including retries",
-					store.Timeout),
-			}
-			if len(store.URLs) > 1 {
-				limits = replicatedLimits
-			}
 			replicas, err := store.Replicas(cmd.Context(), nil)
 			if err != nil {
 				return err
 			}
 			defer cli.CloseReplicas(replicas)
-			return printReport(cmd.OutOrStdout(), out, checkStores(cmd.Context(), replicas, limits, store.Name))
+			return printReport(cmd.OutOrStdout(), out, checkStores(cmd.Context(), replicas, store.ID))
 		},
 	}
-	store.RegisterBare(cmd.Flags())
-	store.RegisterBareName(cmd.Flags())
-	cmd.Flags().DurationVar(&lease, "authority-lease", authority.DefaultLease,
-		"the cluster's authority lease, which sets the request timeout")
+	store.Register(cmd.Flags())
 	return out.Register(cmd)
 }
 
 // checkStores checks all stores at once, and then their votes and registers. Each must be a check.Store.
-func checkStores(ctx context.Context, replicas []replicated.Replica, limits check.Limits, cluster string) ReportView {
+func checkStores(ctx context.Context, replicas []replicated.Replica, id string) ReportView {
+	limits := replicatedLimits
+	if len(replicas) == 1 {
+		limits = singleLimits
+	}
 	reports := make([]check.Report, len(replicas))
 	var wg sync.WaitGroup
 	for i, r := range replicas {
@@ -90,10 +82,10 @@ func checkStores(ctx context.Context, replicas []replicated.Replica, limits chec
 		view.add(replicas[i].Name, r.Findings...)
 	}
 	if len(replicas) > 1 || reports[0].Reads > 0 {
-		set := replicated.New(replicas, nil)
+		set := replicated.New(id, replicas, nil)
 		defer set.Close()
 		if view.addVotes(ctx, set) {
-			view.addRegisters(ctx, set, cluster)
+			view.add("", checkRegisters(ctx, set))
 		}
 	}
 	return view
@@ -104,9 +96,6 @@ func checkStores(ctx context.Context, replicas []replicated.Replica, limits chec
 func (v *ReportView) addVotes(ctx context.Context, set *replicated.Store) bool {
 	_, err := set.Load(ctx, check.ScratchKey+"/vote") // never written
 	set.Wait()
-	if !set.Replicated() && err == nil {
-		return true // a plain arbiter needs no vote
-	}
 	var votes, members int
 	for i, h := range set.Health().Stores {
 		if i >= len(v.Stores) || v.Stores[i].Reads > 0 || h.Unused { // otherwise it repeats the read's error
@@ -122,48 +111,21 @@ func (v *ReportView) addVotes(ctx context.Context, set *replicated.Store) bool {
 	if err != nil {
 		v.add("", check.Fail("majority", "%v", err))
 	} else {
-		v.add("", check.Pass("majority", "%d of %d stores vote in a read", votes, members))
+		v.add("", check.Pass("majority", "%d of %d stores vote for arbiter %s", votes, members, set.Health().ID))
 	}
 	return err == nil
 }
 
-// addRegisters looks for deleted registers. A loss in another cluster than the named one is only a warning,
-// because that cluster may have been retired.
-func (v *ReportView) addRegisters(ctx context.Context, set *replicated.Store, cluster string) {
+// checkRegisters looks for a lost root register or shard.
+func checkRegisters(ctx context.Context, set arbiter.Store) check.Finding {
 	const name = "registers"
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute) // a cluster may have thousands of shards
 	defer cancel()
-	store, initCommand := "", "coordd arbiter init"
-	if set.Plain() {
-		store, initCommand = v.Stores[0].Name, "coordd arbiter init --table NAME"
+	root, err := registers.Verify(ctx, set)
+	if err != nil {
+		return check.Fail(name, "%v", err)
 	}
-	own := registers.Verify(ctx, set, cluster)
-	if errors.Is(checkInitialized(ctx, set), arbiter.ErrNotInitialized) {
-		if errors.Is(own, registers.ErrNoRecord) { // after a wipe, that command is unsafe
-			v.add(store, check.Warn("initialized", "no; a new cluster needs %s", initCommand))
-		}
-	} else if err := arbiter.CheckBootstrap(ctx, set, cluster); errors.Is(err, arbiter.ErrNameUnknown) {
-		cause, _ := errs.Split(err)
-		v.add(store, check.Warn("name", "%s; pass the members' --arbiter-name as --name", cause))
-	}
-	others, _ := arbiter.Clusters(ctx, set) // Verify reads them too, and reports the error
-	others = slices.DeleteFunc(others, func(c string) bool { return c == cluster })
-	for _, c := range append([]string{cluster}, others...) {
-		err := own
-		if c != cluster {
-			err = registers.Verify(ctx, set, c)
-		}
-		switch {
-		case errors.Is(err, registers.ErrNoRecord):
-			v.add(store, check.Pass(name, "no record of cluster %q", c))
-		case err == nil:
-			v.add(store, check.Pass(name, "cluster %q has lost no root register or shard", c))
-		case c == cluster:
-			v.add(store, check.Fail(name, "%v", err))
-		default:
-			v.add(store, check.Warn(name, "%v", err))
-		}
-	}
+	return check.Pass(name, "the root register and %d shards are intact", root.Params.Shards.Count)
 }
 
 func rateVote(h arbiter.Health) check.Finding {
@@ -224,7 +186,7 @@ func (v ReportView) WriteText(w io.Writer) {
 		if !slices.Contains(stores, c.Store) {
 			stores = append(stores, c.Store)
 			fmt.Fprintf(w, "\n%s\n", cmp.Or(c.Store, "All stores"))
-			writeFindings(w, "CHECK", slices.DeleteFunc(slices.Clone(v.Checks),
+			writeFindings(w, slices.DeleteFunc(slices.Clone(v.Checks),
 				func(o findingView) bool { return o.Store != c.Store }))
 		}
 	}

@@ -34,8 +34,8 @@ func newArbiterShow() *cobra.Command {
 		Short: "Show a cluster's registers",
 		Long: `Reads a cluster's root register and its non-empty shards directly from the
 arbiter. It changes nothing, and works while all members are down.`,
-		Example: `  coordd arbiter show --table coordd --region eu-central-1
-  coordd arbiter show --name billing --leases
+		Example: `  coordd arbiter show --arbiter 'dynamodb://coordd?region=eu-central-1'
+  coordd arbiter show --config /etc/coordd/coordd.yaml --leases
   coordd arbiter show -o json | jq .root.mode`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -44,23 +44,20 @@ arbiter. It changes nothing, and works while all members are down.`,
 				return err
 			}
 			defer cli.CloseStore(table)
-			view, err := inspect(cmd.Context(), table, store.Name, all)
+			view, err := inspect(cmd.Context(), table, all)
 			if err != nil {
 				return err
 			}
 			return out.Print(cmd.OutOrStdout(), view)
 		},
 	}
-	store.RegisterBare(cmd.Flags())
-	store.RegisterBareName(cmd.Flags())
+	store.Register(cmd.Flags())
 	cmd.Flags().BoolVar(&all, "leases", false, "show each lease in the shards")
 	return out.Register(cmd)
 }
 
 // RegistersView is the output of arbiter show.
 type RegistersView struct {
-	Name    string          `json:"name"`
-	Key     string          `json:"key"`
 	Version arbiter.Version `json:"version"`
 	Root    *authority.Root `json:"root"`
 	Shards  []shardView     `json:"shards"`
@@ -85,20 +82,19 @@ type heldView struct {
 	Stamp  uint64       `json:"stamp"`
 }
 
-// inspect reads the registers of the named cluster. If all is set, it includes each lease.
-func inspect(ctx context.Context, store arbiter.Store, name string, all bool) (RegistersView, error) {
-	view := RegistersView{Name: name, Key: authority.RootKey(name), Shards: []shardView{}}
-	reg, err := store.Load(ctx, view.Key)
+// inspect reads the registers. If all is set, it includes each lease.
+func inspect(ctx context.Context, store arbiter.Store, all bool) (RegistersView, error) {
+	view := RegistersView{Shards: []shardView{}}
+	reg, err := store.Load(ctx, authority.RootKey)
 	if err != nil {
 		return view, err
 	}
 	if reg.Version == 0 {
-		return view, cli.Exit(cli.ExitMissed, fmt.Errorf("register %s does not exist; "+
-			"check the arbiter and --name, or run coordd arbiter recover if the cluster has used it", view.Key))
+		return view, &arbiter.DamagedError{Key: authority.RootKey, Problem: "is missing"}
 	}
 	root, err := authority.DecodeRoot(reg.Data)
 	if err != nil {
-		return view, decodeError(view.Key, reg, err)
+		return view, decodeError(authority.RootKey, reg, err)
 	}
 	view.Version, view.Root = reg.Version, &root
 	shards := make([]shardView, root.Params.Shards.Count)
@@ -106,7 +102,7 @@ func inspect(ctx context.Context, store arbiter.Store, name string, all bool) (R
 	reads.SetLimit(maxConcurrentReads)
 	for i := range shards {
 		reads.Go(func() (err error) {
-			shards[i], err = inspectShard(ctx, store, name, root, uint32(i), all)
+			shards[i], err = inspectShard(ctx, store, root, uint32(i), all)
 			return err
 		})
 	}
@@ -118,9 +114,9 @@ func inspect(ctx context.Context, store arbiter.Store, name string, all bool) (R
 }
 
 func inspectShard(
-	ctx context.Context, store arbiter.Store, name string, root authority.Root, shard uint32, all bool,
+	ctx context.Context, store arbiter.Store, root authority.Root, shard uint32, all bool,
 ) (shardView, error) {
-	key := authority.ShardKey(name, root.Cluster, shard)
+	key := authority.ShardKey(shard)
 	reg, err := store.Load(ctx, key)
 	if err != nil {
 		return shardView{}, err
@@ -160,6 +156,10 @@ func shardState(s leasetable.Shard, root authority.Root) string {
 }
 
 func (v RegistersView) WriteText(w io.Writer) {
+	if !v.Root.Claimed() {
+		fmt.Fprintln(w, "The arbiter is initialized, and no member has started a cluster in it yet.")
+		return
+	}
 	v.writeRoot(w)
 	writeSection(w, "MEMBER\tADDRESS\tSERVER ID", v.Root.Members, func(m authority.Member) []string {
 		return []string{m.Name, m.Address, m.ServerID}
@@ -186,9 +186,9 @@ func (v RegistersView) writeRoot(w io.Writer) {
 		grace = ""
 	}
 	cli.WriteFields(w,
-		"cluster", fmt.Sprintf("%s, id %v", v.Name, r.Cluster),
-		"root register", fmt.Sprintf("%s, version %d, last written by %s",
-			v.Key, v.Version, formatOwner(r.Owner.Node, r.Owner.Term)),
+		"cluster", r.Cluster.String(),
+		"root register", fmt.Sprintf("version %d, last written by %s",
+			v.Version, formatOwner(r.Owner.Node, r.Owner.Term)),
 		"mode", string(r.Mode)+pinnedSuffix(r.Pinned),
 		"epoch", epoch,
 		"group", r.Group.String(),

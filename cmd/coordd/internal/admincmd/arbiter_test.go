@@ -71,12 +71,12 @@ func (r *testArbiter) root(change func(*authority.Root)) {
 	if change != nil {
 		change(&root)
 	}
-	r.write(authority.RootKey("billing"), root.Encode())
+	r.write(authority.RootKey, root.Encode())
 }
 
 func (r *testArbiter) shard(index uint32, s leasetable.Shard) {
 	r.t.Helper()
-	r.write(authority.ShardKey("billing", r.cluster, index), leasetable.EncodeShard(s))
+	r.write(authority.ShardKey(index), leasetable.EncodeShard(s))
 }
 
 func heldLease(name string, epoch, n uint32) *leases.Lease {
@@ -122,20 +122,20 @@ func TestArbiterShowOutput(t *testing.T) {
 		}},
 		{
 			name: "garbage", code: cli.ExitBadData, fill: func(r *testArbiter) {
-				r.write(authority.RootKey("billing"), []byte("hello"))
+				r.write(authority.RootKey, []byte("hello"))
 			},
 		},
 		{name: "foreign", code: cli.ExitBadData, fill: func(r *testArbiter) {
-			r.write(authority.RootKey("billing"), []byte(`{"format":1,"owner":"terraform"}`))
+			r.write(authority.RootKey, []byte(`{"format":1,"owner":"terraform"}`))
 		}},
 		{
 			name: "later-release", code: cli.ExitBadData, fill: func(r *testArbiter) {
-				r.write(authority.RootKey("billing"), []byte(`{"format":99,"x":1}`))
+				r.write(authority.RootKey, []byte(`{"format":99,"x":1}`))
 			},
 		},
 		{name: "garbage-shard", code: cli.ExitBadData, fill: func(r *testArbiter) {
 			r.root(nil)
-			r.write(authority.ShardKey("billing", r.cluster, 2), []byte("[]"))
+			r.write(authority.ShardKey(2), []byte("[]"))
 		}},
 	} {
 		r := newRegisters(t)
@@ -205,7 +205,7 @@ func TestArbiterCheckReportsDeletedRoot(t *testing.T) {
 	if err := arbiter.MarkUsed(t.Context(), r.store, "billing"); err != nil {
 		t.Fatal(err)
 	}
-	r.store.Delete(authority.RootKey("billing"))
+	r.store.Delete(authority.RootKey)
 	stores := []replicated.Replica{{Store: checkedMemory{r.store}, Name: "table", Plain: true}}
 	for cluster, want := range map[string]check.Finding{"billing": check.Fail("", ""), "other": check.Warn("", "")} {
 		view := checkStores(t.Context(), stores, check.Limits{}, cluster)
@@ -235,7 +235,7 @@ func TestOnlyAnOperatorInitializesAnExistingSet(t *testing.T) {
 	set := replicated.New(stores, nil)
 	defer set.Close()
 	root := arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("{}")}
-	if err := set.CompareAndSwap(t.Context(), authority.RootKey("old"), 0, root); err != nil {
+	if err := set.CompareAndSwap(t.Context(), authority.RootKey, 0, root); err != nil {
 		t.Fatal(err)
 	}
 	set.Wait()
@@ -321,9 +321,9 @@ func TestInitAllowsNoOtherNameInATableThatHasACluster(t *testing.T) {
 func TestRecoveryUnderAnotherNameDoesNotSplitACluster(t *testing.T) {
 	r := newRegisters(t)
 	r.root(nil)
-	reg, _ := r.store.Load(t.Context(), authority.RootKey("billing"))
+	reg, _ := r.store.Load(t.Context(), authority.RootKey)
 	r.write("billing/backup", reg.Data)
-	r.store.Delete(authority.RootKey("billing"))
+	r.store.Delete(authority.RootKey)
 	known, err := authority.DecodeRoot(reg.Data)
 	_, allowErr := arbiter.AllowCluster(t.Context(), r.store, "billing")
 	if err := errors.Join(err, allowErr); err != nil {

@@ -25,7 +25,7 @@ func clusterFields(c *coorddv1.ClusterStatus) []string {
 	return []string{
 		"reported by", strings.TrimSuffix(c.Node+", release "+c.Version+", "+c.State, ", "),
 		"cluster", orNone(c.Cluster),
-		"arbiter name", c.Authority.GetName(),
+		"arbiter ID", c.Authority.GetArbiterId(),
 		"leader", leader,
 		"feature level", level,
 		"election timeout", cli.Milliseconds(c.ElectionTimeoutMs).String(),

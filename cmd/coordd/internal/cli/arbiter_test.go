@@ -19,7 +19,7 @@ func listStores(t *testing.T, args ...string) (output string, code int) {
 		}
 		return err
 	}}
-	store.RegisterBare(cmd.Flags())
+	store.Register(cmd.Flags())
 	root := &cobra.Command{Use: "coordd"}
 	root.AddCommand(cmd)
 	var out strings.Builder
@@ -57,7 +57,7 @@ func TestBadArbiterURLsAreRejectedWithoutTheirSecrets(t *testing.T) {
 		"--arbiter postgres://u@h/db?password=hunter2":                                         "has a password",
 		"--arbiter azblob://a/c?sv=1&sig=hunter2":                                              "has a password",
 		"--arbiter dynamodb://a?endpoint=http%3A%2F%2Fu%3Ahunter2%40h":                         "has a password",
-		"--arbiter password=hunter2":                                                           "want dynamodb or a URL",
+		"--arbiter password=hunter2":                                                           "want dynamodb://TABLE",
 		"--arbiter " + a + " postgres://u:hunter2@h/db":                                        "unexpected arguments",
 		"--arbiter azblob://acme/coordd?endpoint=https://acme-secondary.blob.core.windows.net": "stale data",
 		"--arbiter azblob://acme/coordd/a":                                                     "invalid container",
@@ -70,10 +70,8 @@ func TestBadArbiterURLsAreRejectedWithoutTheirSecrets(t *testing.T) {
 		"--arbiter dynamodb://a/b?region=r": "want dynamodb://TABLE",
 		"--arbiter " + a + " --arbiter " + a +
 			"&site=x": "lists DynamoDB table a in r twice",
-		"--arbiter dynamodb --arbiter " + a:      "cannot be combined",
-		"--arbiter " + a + " --arbiter dynamodb": "cannot be combined",
-		"--table t --arbiter " +
-			a: "--table cannot be combined",
+		"--arbiter " + a + "&prefix=a/b":      "invalid prefix",
+		"--arbiter-id 12 --arbiter " + a:      "invalid --arbiter-id",
 		strings.Repeat("--arbiter "+a+" ", 5): "has 5 URLs",
 	} {
 		got, code := listStores(t, strings.Fields(line)...)

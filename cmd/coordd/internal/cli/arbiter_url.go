@@ -9,7 +9,6 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/blob"
@@ -32,10 +31,12 @@ type Store interface {
 
 // storeParameters lists the query parameters of each URL scheme.
 var storeParameters = map[string][]string{
-	"dynamodb": {"region", "endpoint", "profile", "site"},
-	"azblob":   {"endpoint", "key_file", "site"},
-	"postgres": append([]string{"password_file", "table", "site"}, postgres.Parameters()...),
+	"dynamodb": {"region", "endpoint", "profile", "prefix", "site"},
+	"azblob":   {"endpoint", "key_file", "prefix", "site"},
+	"postgres": append([]string{"password_file", "table", "prefix", "site"}, postgres.Parameters()...),
 }
+
+var validPrefix = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}$`)
 
 // urlSecret matches a password or a shared access signature in a URL. It does not rely on URL
 // syntax, because a password often has unescaped characters.
@@ -47,14 +48,14 @@ func redact(message string) string { return urlSecret.ReplaceAllString(message, 
 // OpenReplica opens the store at a URL without sending a request. Replica.Store is a Store, which
 // the caller must close. Errors never quote the URL. log may be nil.
 func OpenReplica(ctx context.Context, rawURL string, log *slog.Logger) (replicated.Replica, error) {
-	r, err := openURL(ctx, rawURL, 0, log)
+	r, err := openURL(ctx, rawURL, log)
 	if err != nil {
 		return r, Usagef("invalid store URL: %w", err)
 	}
 	return r, nil
 }
 
-func openURL(ctx context.Context, raw string, timeout time.Duration, log *slog.Logger) (r replicated.Replica, _ error) {
+func openURL(ctx context.Context, raw string, log *slog.Logger) (r replicated.Replica, _ error) {
 	u, q, err := parseStoreURL(raw)
 	if err != nil {
 		return r, err
@@ -66,16 +67,14 @@ func openURL(ctx context.Context, raw string, timeout time.Duration, log *slog.L
 			return r, errors.New("want dynamodb://TABLE?region=REGION")
 		}
 		store, err = dynamodb.Open(ctx, dynamodb.Config{
-			Table: u.Host, Region: q.Get("region"), Endpoint: q.Get("endpoint"), Profile: q.Get("profile"),
-			Timeout: timeout, Log: log,
+			Table: u.Host, Region: q.Get("region"), Endpoint: q.Get("endpoint"), Profile: q.Get("profile"), Log: log,
 		})
 	case "azblob":
 		if u.User != nil {
 			return r, errors.New("want azblob://ACCOUNT/CONTAINER")
 		}
 		store, err = blob.Open(blob.Config{
-			Account: u.Host, Container: path, Endpoint: q.Get("endpoint"), KeyFile: q.Get("key_file"),
-			Timeout: timeout, Log: log,
+			Account: u.Host, Container: path, Endpoint: q.Get("endpoint"), KeyFile: q.Get("key_file"), Log: log,
 		})
 	case "postgres":
 		params := url.Values{}
@@ -84,14 +83,17 @@ func openURL(ctx context.Context, raw string, timeout time.Duration, log *slog.L
 		}
 		store, err = postgres.Open(postgres.Config{
 			Host: u.Hostname(), Port: u.Port(), Database: path, User: u.User.Username(), Table: q.Get("table"),
-			Params: params, PasswordFile: q.Get("password_file"),
-			Timeout: timeout, Log: log,
+			Params: params, PasswordFile: q.Get("password_file"), Log: log,
 		})
 	}
 	if err != nil {
 		return r, err
 	}
-	return replicated.Replica{Store: store, Name: store.Health().Store, Site: q.Get("site")}, nil
+	r = replicated.Replica{Store: store, Name: store.Health().Store, Site: q.Get("site"), Prefix: q.Get("prefix")}
+	if r.Prefix != "" {
+		r.Name += " with prefix " + r.Prefix
+	}
+	return r, nil
 }
 
 // parseStoreURL checks what the URLs of all stores have in common.
@@ -118,6 +120,8 @@ func parseStoreURL(raw string) (*url.URL, url.Values, error) {
 			return nil, nil, fmt.Errorf("unknown parameter %.20q; want %s", name, strings.Join(known, ", "))
 		case len(values) > 1:
 			return nil, nil, fmt.Errorf("parameter %s is repeated", name)
+		case name == "prefix" && !validPrefix.MatchString(values[0]):
+			return nil, nil, errors.New("invalid prefix; want 1 to 63 letters, digits, - and _")
 		case urlSecret.MatchString(values[0]): // escaped in an endpoint
 			return nil, nil, errSecret
 		}

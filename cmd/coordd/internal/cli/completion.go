@@ -34,11 +34,7 @@ func completeValues(cmd *cobra.Command) {
 	}
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		words := strings.Split(f.Value.Type(), "|")
-		switch v := f.Value.(type) {
-		case *Choice:
-		case *arbiterValue:
-			words = v.Kind.Options
-		default:
+		if _, choice := f.Value.(*Choice); !choice {
 			words = words[1:] // the first word is a type, as in duration|forever
 		}
 		complete := cobra.FixedCompletions(words, cobra.ShellCompDirectiveNoFileComp)

@@ -14,7 +14,6 @@ COORDD_ELECTION_TIMEOUT. The command line overrides variables, which override th
 file in --config or COORDD_CONFIG. These flags have other variables:
 
   --token                      COORDD_FENCING_TOKEN, which coordd run exports
-  coordd arbiter --table ...   COORDD_ARBITER_TABLE ..., as for coordd serve
   --cluster-id of              none, because it sets the ID instead of
   coordd arbiter recover       checking it
   --yes, --now, --force and    none, because they override safety checks

@@ -18,6 +18,7 @@ import (
 	crand "crypto/rand"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -31,12 +32,9 @@ const (
 type Config struct {
 	// Staging is the cluster to run against. If nil, the drill starts a local cluster.
 	Staging *Staging
-	// Store is the local cluster's arbiter. Run does not close it. The default is a new in-memory
-	// store. The cloud-lost drill always uses three in-memory stores instead.
-	Store arbiter.Store
-	// Cluster is an optional part of a unique name, after "drill-". The name identifies a local
-	// cluster in the arbiter, or the drill's leases in a staging cluster.
-	Cluster string
+	// Stores hold the local cluster's arbiter, under a new prefix. Run does not close them. The default is one
+	// in-memory store. The cloud-lost drill always uses three in-memory stores instead.
+	Stores []replicated.Replica
 	// Seed determines the choice of nodes, lease names and job durations, but not the timing.
 	Seed uint64
 	// Production gives a local cluster the default timings and shards instead of shortened ones.
@@ -44,15 +42,17 @@ type Config struct {
 
 	Clock clock.Clock  // default: the system clock
 	Log   *slog.Logger // for nodes and clients; default: discard
+
+	name string // random; the prefix in the stores, or a part of the leases' names in a staging cluster
 }
 
 func (c *Config) setDefaults() {
-	if c.Store == nil {
-		c.Store = arbiter.NewMemory()
+	if len(c.Stores) == 0 {
+		c.Stores = []replicated.Replica{{Store: arbiter.NewMemory(), Name: "memory"}}
 	}
 	c.Clock = cmp.Or(c.Clock, clock.System())
 	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
-	c.Cluster = "drill-" + strings.TrimPrefix(c.Cluster+"-", "-") + strings.ToLower(crand.Text()[:8])
+	c.name = "drill-" + strings.ToLower(crand.Text()[:8])
 }
 
 // Run runs the named drill. If progress is not nil, Run calls it for each event, in order. It must

@@ -5,9 +5,12 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/replicated"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/cmd/coordd/internal/drill/subject"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/faulty"
-	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 )
@@ -37,15 +40,7 @@ func (r *runner) localMembers() (all []*member) {
 		config := node.Config{
 			Name: name, Site: site, InMemory: true, Listen: "127.0.0.1:0",
 			ElectionTimeout: r.times.election, RebootstrapAfter: r.times.rebootstrap,
-			Arbiter: r.cfg.Store, ArbiterName: r.cfg.Cluster, Temporary: true,
-			Authority: node.AuthorityConfig{Lease: r.times.lease, MinGracePeriod: r.times.ceiling},
-			Clock:     clock, Log: r.cfg.Log, MaxDelegatedTTL: r.times.ttl,
-		}
-		if r.stores != nil {
-			config.Arbiter = r.stores.Open(r.cfg.Log)
-		}
-		if !r.cfg.Production {
-			config.Authority.Shards = leases.Shards{Count: shards, Bytes: leases.DefaultShardBytes}
+			Arbiter: r.stores.Open(r.cfg.Log), Clock: clock, Log: r.cfg.Log, MaxDelegatedTTL: r.times.ttl,
 		}
 		l := &localNode{Subject: subject.New(config, r.links, r.cfg.newRand(uint64(100+i))), clock: clock}
 		all = append(all, &member{name: name, site: site, machine: l})
@@ -53,16 +48,21 @@ func (r *runner) localMembers() (all []*member) {
 	return all
 }
 
-func (r *runner) bootstrap(ctx context.Context, replicated bool) (err error) {
-	if replicated {
+func (r *runner) bootstrap(ctx context.Context, threeStores bool) (err error) {
+	stores, settings := r.cfg.Stores, setup.Settings{Lease: r.times.lease, MinGracePeriod: r.times.ceiling}
+	if !r.cfg.Production {
+		settings.Shards.Count = shards
+	}
+	if threeStores {
 		r.events.record(NoteEvent, "creating 3 in-memory stores, at sites %s, %s and %s",
 			localSites[0], localSites[1], storeSite)
-		r.stores, err = subject.NewStores(ctx, localSites[0], localSites[1], storeSite)
-	} else {
-		err = r.pingArbiter(ctx)
+		stores = nil
+		for _, site := range append(localSites[:], storeSite) {
+			stores = append(stores, replicated.Replica{Store: arbiter.NewMemory(), Name: "memory at " + site, Site: site})
+		}
 	}
-	if err != nil {
-		return err
+	if r.stores, err = subject.NewStores(ctx, stores, r.cfg.name, settings); err != nil {
+		return errs.Errorf(arbiter.ErrUnreachable, "%v", err)
 	}
 	r.members = r.localMembers()
 	r.events.record(NoteEvent, "starting %d nodes: n1 and n2 at site %s, n3 and n4 at site %s",
@@ -73,13 +73,6 @@ func (r *runner) bootstrap(ctx context.Context, replicated bool) (err error) {
 		}
 	}
 	return nil
-}
-
-func (r *runner) pingArbiter(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
-	defer cancel()
-	_, err := r.cfg.Store.Load(ctx, authority.RootKey(r.cfg.Cluster))
-	return err
 }
 
 func (l *localNode) address() string { return l.addr }

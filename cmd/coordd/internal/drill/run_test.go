@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
-	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -82,10 +82,17 @@ func TestRunRejectsUnknownDrill(t *testing.T) {
 	}
 }
 
+type downStore struct{ arbiter.Lister }
+
+var errDown = errors.New("down")
+
+func (downStore) Load(_ context.Context, key string) (arbiter.Register, error) {
+	return arbiter.Register{}, arbiter.Unreachable(key, errDown)
+}
+
 func TestRunFailsWithoutArbiter(t *testing.T) {
-	store := faulty.New(arbiter.NewMemory())
-	store.SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Kind: faulty.Unreachable} })
-	if _, err := Run(t.Context(), Config{Store: store}, "planned", nil); !errors.Is(err, arbiter.ErrUnreachable) {
+	cfg := Config{Stores: []replicated.Replica{{Store: downStore{}}}}
+	if _, err := Run(t.Context(), cfg, "planned", nil); !errors.Is(err, arbiter.ErrUnreachable) {
 		t.Errorf("got %v, want ErrUnreachable", err)
 	}
 }

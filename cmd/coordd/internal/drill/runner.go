@@ -135,7 +135,7 @@ func (r *runner) leaseName(name string) string {
 		return domain + "/" + name
 	}
 	if r.env.staging {
-		return name + "." + r.cfg.Cluster
+		return name + "." + r.cfg.name
 	}
 	return name
 }

@@ -88,7 +88,7 @@ members must run with coordd serve --enable-drills.`,
 
 // drillOptions holds the flags of drill run.
 type drillOptions struct {
-	store    cli.ArbiterFlags
+	stores   cli.URLList
 	cluster  cli.Addresses
 	tls      cli.CredentialFlags
 	report   string
@@ -107,7 +107,7 @@ func (o *drillOptions) register(cmd *cobra.Command) {
 	fs.BoolVar(&o.defaults, "default-timings", false, "use the production defaults instead of shortened timings")
 	fs.Var(&o.cluster, "cluster", "addresses of one or more members of a staging cluster")
 	o.tls.Register(fs)
-	o.store.Register(fs, "", cli.MemoryArbiter, cli.DynamoDBArbiter)
+	fs.Var(&o.stores, "arbiter", "an existing store's URL, used with a random prefix; repeatable (default: memory)")
 	fs.BoolVarP(&o.verbose, "verbose", "v", false, "log member and client activity to stderr")
 	o.out.Register(cmd)
 }
@@ -158,7 +158,7 @@ func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	defer cli.CloseStore(config.Store)
+	defer cli.CloseReplicas(config.Stores)
 	names, skipped, err := filterDrills(ctx, config, names, slices.Contains(args, allDrills))
 	if err != nil {
 		return err
@@ -178,11 +178,13 @@ func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
 	return o.finish(cmd.OutOrStdout(), page, head, view, failed)
 }
 
-// config builds the drill configuration. The caller must close its Store.
+// config builds the drill configuration. The caller must close its Stores.
 func (o *drillOptions) config(ctx context.Context, fs *pflag.FlagSet, log *slog.Logger) (c drill.Config, err error) {
-	c = drill.Config{Cluster: o.store.Name, Production: o.defaults, Log: log}
+	c = drill.Config{Production: o.defaults, Log: log}
 	if len(o.cluster) == 0 {
-		c.Store, err = o.store.Open(ctx, log)
+		if len(o.stores) > 0 {
+			c.Stores, err = cli.OpenReplicas(ctx, o.stores, log)
+		}
 		return c, err
 	}
 	if fs.Changed("arbiter") {
@@ -258,12 +260,10 @@ func (o *drillOptions) environment() string {
 	switch {
 	case len(o.cluster) > 0:
 		return "in the staging cluster at " + o.cluster.String()
-	case o.store.Kind.Value == cli.MemoryArbiter:
+	case len(o.stores) == 0:
 		return "with an in-memory arbiter"
-	case len(o.store.URLs) > 0:
-		return "with the arbiter in " + strings.Join(o.store.URLs, ", ")
 	}
-	return "with the arbiter in DynamoDB table " + o.store.Table
+	return "with the arbiter in " + strings.Join(o.stores, ", ")
 }
 
 // openReport creates the report file before the drills run, to fail early. It returns nil without

@@ -145,7 +145,7 @@ func simulate(t *testing.T, seed uint64, mut mutation) *model {
 	bubble.Test(t, func(t *testing.T) {
 		s.t, s.arbiter = t, faulty.New(arbiter.NewMemory())
 		s.store = runstore.New(t.Context(), runstore.Config{
-			Arbiter: func() (arbiter.Store, error) { return s.arbiter, nil }, Cluster: "c", Leases: s, Now: s.now,
+			Arbiter: func() (arbiter.Store, error) { return s.arbiter, nil }, Leases: s, Now: s.now,
 			Recovery:  func(context.Context) (runstore.Recovery, error) { return runstore.Recovery{}, nil },
 			Retention: 10000 * day, Rules: mut.rules,
 		})

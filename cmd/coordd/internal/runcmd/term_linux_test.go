@@ -13,7 +13,7 @@ import (
 	"github.com/spf13/pflag"
 	"golang.org/x/sys/unix"
 
-	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
@@ -165,7 +165,7 @@ func (o *outageJob) failFinalSave(name string) {
 func startNode(t *testing.T) *node.Node {
 	t.Helper()
 	n, err := node.New(node.Config{
-		Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Arbiter: arbiter.NewMemory(),
+		Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Arbiter: setup.Memory(setup.Settings{}),
 		ElectionTimeout: 300 * time.Millisecond,
 		AdminSocket:     filepath.Join(t.TempDir(), "admin"),
 	})

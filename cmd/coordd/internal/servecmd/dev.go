@@ -1,9 +1,7 @@
 package servecmd
 
 import (
-	"cmp"
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -20,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/logqueue"
@@ -32,12 +31,10 @@ import (
 // Settings of the development cluster. The timeouts are short, so that failovers are quick to
 // watch. The two ports after each node's own are for HTTP and gossip.
 const (
-	devPrefix           = "dev-" // of its arbiter name
 	devNodes            = 3
 	devPortStep         = 10
 	devElectionTimeout  = 300 * time.Millisecond
 	devAuthorityLease   = 2 * time.Second
-	devMinGracePeriod   = authority.DefaultCeiling // fallback mode accepts the same TTLs as in production
 	devRebootstrapAfter = 5 * time.Second
 	devStartTimeout     = 15 * time.Second
 	devStopTimeout      = 5 * time.Second
@@ -47,7 +44,7 @@ const (
 func NewDev() *cobra.Command {
 	var (
 		listen  = cli.Address(cli.DefaultAddr)
-		store   cli.ArbiterFlags
+		kind    = cli.NewChoice("memory", "none")
 		limits  node.Config
 		verbose bool
 	)
@@ -57,8 +54,7 @@ func NewDev() *cobra.Command {
 		Long: `Runs three members and an arbiter in this process, on 127.0.0.1:7420, 7430 and
 7440. The port after each serves HTTP. All data is in memory and is lost on exit.`,
 		Example: `  coordd dev
-  coordd dev --listen 127.0.0.1:9420 -v
-  coordd dev --arbiter dynamodb --arbiter-endpoint http://127.0.0.1:8000 --arbiter-region local`,
+  coordd dev --listen 127.0.0.1:9420 -v`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			addrs, err := devAddresses(string(listen))
@@ -67,13 +63,6 @@ func NewDev() *cobra.Command {
 			}
 			if err := rejectZeros(cmd.Flags()); err != nil {
 				return err
-			}
-			store.Name = cmp.Or(store.Name, devPrefix+strings.ToLower(rand.Text()[:8]))
-			if !strings.HasPrefix(store.Name, devPrefix) {
-				return cli.Usagef(
-					"invalid --arbiter-name %q: it must start with %s to avoid joining a production cluster",
-					store.Name, devPrefix,
-				)
 			}
 			level := new(slog.LevelVar) // defaults to Info
 			onStop := func() {}
@@ -91,17 +80,16 @@ func NewDev() *cobra.Command {
 			})
 			stdout := logqueue.NewWriter(cmd.OutOrStdout())
 			defer stdout.Flush(context.WithoutCancel(cmd.Context()))
-			registers, err := store.Open(cmd.Context(), log)
-			if err != nil {
-				return err
+			var store arbiter.Store
+			if kind.Value == "memory" {
+				store = setup.Memory(setup.Settings{Lease: devAuthorityLease})
 			}
-			defer cli.CloseStore(registers)
 			sockets, err := os.MkdirTemp("", "coordd-dev-") // mode 0700
 			if err != nil {
 				return fmt.Errorf("create admin socket directory: %w", err)
 			}
 			defer os.RemoveAll(sockets)
-			members := devMembers(addrs, sockets, registers, store.Name, log)
+			members := devMembers(addrs, sockets, store, log)
 			for i := range members {
 				m := &members[i]
 				m.Checkpoints, m.Topics, m.MaxTopics, m.MaxTopicBytes = limits.Checkpoints, limits.Topics,
@@ -109,16 +97,16 @@ func NewDev() *cobra.Command {
 				setJournalLimits(m)
 			}
 			onReady := func(state string, took time.Duration) {
-				fmt.Fprint(stdout, devBanner(os.Args[0], members, store.ShowCommand(), state, took))
+				fmt.Fprint(stdout, devBanner(os.Args[0], members, state, took))
 			}
 			return runDev(cmd.Context(), members, onReady, onStop)
 		},
 	}
 	cmd.Flags().Var(&listen, "listen", "address of the first member; the others add 10 and 20 to the port")
 	cmd.Flags().BoolVarP(&verbose, "verbose", "v", false, "log at info level")
+	cmd.Flags().Var(&kind, "arbiter", "whether the cluster has an arbiter")
+	_ = cmd.Flags().SetAnnotation("arbiter", cli.NoEnvAnnotation, []string{}) // the variable has URLs
 	cli.EndFlagSection(cmd.Flags(), "Flags")
-	store.Register(cmd.Flags(), "", cli.MemoryArbiter, cli.NoArbiter, cli.DynamoDBArbiter)
-	cli.EndFlagSection(cmd.Flags(), "Arbiter")
 	registerLimits(cmd.Flags(), &limits)
 	cli.EndFlagSection(cmd.Flags(), "Limits")
 	return cmd
@@ -189,9 +177,7 @@ func runDev(
 
 // devMembers returns the members' configurations, with their admin sockets in the directory
 // sockets. A nil store means no arbiter.
-func devMembers(
-	addrs []string, sockets string, store arbiter.Store, cluster string, log *slog.Logger,
-) (members []node.Config) {
+func devMembers(addrs []string, sockets string, store arbiter.Store, log *slog.Logger) (members []node.Config) {
 	for i, addr := range addrs {
 		name := fmt.Sprintf("n%d", i+1)
 		config := node.Config{
@@ -202,9 +188,6 @@ func devMembers(
 			HTTP:             defaultHTTPAddr(addr, false),
 			ElectionTimeout:  devElectionTimeout,
 			Arbiter:          store,
-			ArbiterName:      cluster,
-			Temporary:        true,
-			Authority:        node.AuthorityConfig{Lease: devAuthorityLease, MinGracePeriod: devMinGracePeriod},
 			RebootstrapAfter: devRebootstrapAfter,
 			AdminSocket:      filepath.Join(sockets, name+".sock"),
 			Log:              log,
@@ -281,17 +264,12 @@ func devReady(ctx context.Context, members []node.Config) (state string, err err
 	return resp.GetCluster().GetLeader() + " is the leader", nil
 }
 
-// devBanner describes the cluster and suggests commands. self is the program's name. showCmd is the
-// subcommand that shows the arbiter's registers, or empty if they are in memory.
-func devBanner(self string, members []node.Config, showCmd, state string, took time.Duration) string {
+// devBanner describes the cluster and suggests commands. self is the program's name.
+func devBanner(self string, members []node.Config, state string, took time.Duration) string {
 	var b strings.Builder
 	addrs := listenAddrs(members)
 	fmt.Fprintf(&b, "Three members on %s; %s, ready after %.1fs.\n", strings.Join(addrs, ", "), state, took.Seconds())
-	if showCmd == "" {
-		fmt.Fprintf(&b, "All data is in memory and is lost on exit (Ctrl-C).\n\n")
-	} else {
-		fmt.Fprintf(&b, "Only the arbiter's data is kept on exit (Ctrl-C).\n\n")
-	}
+	fmt.Fprintf(&b, "All data is in memory and is lost on exit (Ctrl-C).\n\n")
 	fmt.Fprintf(&b, "Status page: http://%s/ui/\n\n", defaultHTTPAddr(addrs[0], false))
 	fmt.Fprintf(&b, "Type this in two other terminals; the second waits until the first is done:\n\n")
 	if addrs[0] != cli.DefaultAddr {
@@ -311,9 +289,6 @@ func devBanner(self string, members []node.Config, showCmd, state string, took t
 		fmt.Fprintf(&b, "  %s failover --to %s --admin-socket %s\n", self, to, members[0].AdminSocket)
 	}
 	fmt.Fprintf(&b, "  %s authority history\n", self)
-	if showCmd != "" {
-		fmt.Fprintf(&b, "  %s %s\n", self, showCmd)
-	}
 	return b.String()
 }
 

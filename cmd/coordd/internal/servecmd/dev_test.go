@@ -33,29 +33,10 @@ Fail over to the arbiter and back; holders keep their leases:
   bin/coordd failover --to raft --admin-socket /tmp/d/n1.sock
   bin/coordd authority history
 `
-	table := strings.Replace(withArbiter, "All data is in memory and is lost on exit",
-		"Only the arbiter's data is kept on exit", 1) +
-		"  bin/coordd arbiter show --name dev-x --region local --endpoint http://127.0.0.1:8000\n"
-	local := cli.ArbiterFlags{
-		Kind: cli.Choice{Value: cli.DynamoDBArbiter}, Table: "coordd", Name: "dev-x", Region: "local",
-		Endpoint: "http://127.0.0.1:8000",
-	}
-	for _, c := range []struct {
-		name  string
-		store arbiter.Store
-		look  string
-		want  string
-	}{
-		{"none", nil, (&cli.ArbiterFlags{Kind: cli.Choice{Value: cli.NoArbiter}}).ShowCommand(), plain},
-		{
-			"memory", arbiter.NewMemory(),
-			(&cli.ArbiterFlags{Kind: cli.Choice{Value: cli.MemoryArbiter}}).ShowCommand(), withArbiter,
-		},
-		{"dynamodb", arbiter.NewMemory(), local.ShowCommand(), table},
-	} {
-		members := devMembers(addrs, "/tmp/d", c.store, "dev-x", nil)
-		if got := devBanner("bin/coordd", members, c.look, "n1 is the leader", 850*time.Millisecond); got != c.want {
-			t.Errorf("%s: got %s\nwant %s", c.name, got, c.want)
+	for want, store := range map[string]arbiter.Store{plain: nil, withArbiter: arbiter.NewMemory()} {
+		members := devMembers(addrs, "/tmp/d", store, nil)
+		if got := devBanner("bin/coordd", members, "n1 is the leader", 850*time.Millisecond); got != want {
+			t.Errorf("got %s\nwant %s", got, want)
 		}
 	}
 }
@@ -63,7 +44,7 @@ Fail over to the arbiter and back; holders keep their leases:
 func TestDevMembersBootstrapOnlyWithoutArbiter(t *testing.T) {
 	for _, store := range []arbiter.Store{nil, arbiter.NewMemory()} {
 		for _, m := range devMembers([]string{"127.0.0.1:7420", "127.0.0.1:7430", "127.0.0.1:7440"}, "/tmp/d", store,
-			"dev-x", nil) {
+			nil) {
 			if err := validate(&m); err != nil {
 				t.Errorf("%s: invalid configuration: %v", m.Name, err)
 			}

@@ -21,7 +21,6 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/drill/subject"
 	"github.com/coordd/coordd/internal/logqueue"
-	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -48,7 +47,7 @@ Flags override environment variables, which override the --config file.`,
   coordd serve --name n1 --data-dir /var/lib/coordd --listen 10.0.0.1:7420 \
     --bootstrap --join 10.0.0.1:7420,10.0.0.2:7420,10.0.0.3:7420 \
     --cert node.pem --key node.key --ca ca.pem
-  coordd serve --config /etc/coordd/coordd.yaml --site aws \
+  coordd serve --config /etc/coordd/coordd.yaml --site aws --arbiter-id "$ID" \
     --arbiter 'dynamodb://coordd?region=eu-central-1&site=aws' \
     --arbiter 'azblob://myaccount/coordd?site=azure' \
     --arbiter 'postgres://coordd@db.example.com/coordd?site=gcp'`,
@@ -164,13 +163,7 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.BoolVar(&o.drills, "enable-drills", false, "let coordd drill partition and restart this member (staging only)")
 	cli.EndFlagSection(fs, "Security")
 
-	o.arbiter.Register(fs, cli.DefaultCluster, cli.NoArbiter, cli.DynamoDBArbiter)
-	a := &c.Authority
-	fs.DurationVar(&a.Lease, "authority-lease", authority.DefaultLease, "how long an isolated leader keeps authority")
-	fs.Uint32Var(&a.Shards.Count, "shards", leases.DefaultShards, "number of shards for fallback mode")
-	fs.Uint32Var(&a.Shards.Bytes, "shard-bytes", leases.DefaultShardBytes, "maximum size of a shard")
-	fs.DurationVar(&a.MinGracePeriod, "min-grace-period", authority.DefaultCeiling,
-		"minimum pause in new grants if over half of the voters are lost")
+	o.arbiter.Register(fs)
 	fs.DurationVar(&c.RebootstrapAfter, "rebootstrap-after", node.DefaultRebootstrapAfter,
 		"time without a leader in fallback mode before a new Raft group forms")
 	fs.DurationVar(&c.RunRetention, "run-retention", runs.DefaultRetention,
@@ -235,7 +228,7 @@ func (o *serveOptions) config(
 	c.Log = stderr.Logger(o.log.handler)
 	fitLimits(fs, &c, limitMemory(c.Log))
 	c.CPUs = availableCPUs(c.Log)
-	if err := o.openArbiter(ctx, fs, &c); err != nil {
+	if err := o.openArbiter(ctx, &c); err != nil {
 		return c, err
 	}
 	if err := validate(&c); err != nil {
@@ -249,15 +242,13 @@ func (o *serveOptions) config(
 }
 
 // openArbiter checks the arbiter-related flags and sets c.Arbiter.
-func (o *serveOptions) openArbiter(ctx context.Context, fs *pflag.FlagSet, c *node.Config) (err error) {
-	if unused := o.arbiter.Unused(fs); len(unused) > 0 {
-		return cli.Usagef("%s set without --arbiter; add --arbiter %s or --arbiter %s",
-			strings.Join(unused, ", "), cli.DynamoDBArbiter, cli.NoArbiter)
-	}
-	arbiter := o.arbiter.Enabled()
+func (o *serveOptions) openArbiter(ctx context.Context, c *node.Config) (err error) {
+	arbiter := len(o.arbiter.URLs) > 0
 	switch {
+	case o.arbiter.ID != "" && !arbiter:
+		return cli.Usagef("--arbiter-id is set without --arbiter; pass the URL of each store")
 	case c.InMemory && !arbiter:
-		return cli.Usagef("--memory requires --arbiter %s; without an arbiter, use --data-dir", cli.DynamoDBArbiter)
+		return cli.Usagef("--memory requires --arbiter; without an arbiter, use --data-dir")
 	case c.InMemory && c.DataDir != "":
 		return cli.Usagef("--memory and --data-dir are mutually exclusive")
 	case arbiter && c.Bootstrap:
@@ -270,9 +261,9 @@ func (o *serveOptions) openArbiter(ctx context.Context, fs *pflag.FlagSet, c *no
 		return nil
 	}
 	c.InMemory = c.DataDir == ""
-	c.ArbiterName = o.arbiter.Name
+	missingID := o.arbiter.RequireID()
 	c.Arbiter, err = o.arbiter.Open(ctx, c.Log)
-	return err
+	return cmp.Or(err, missingID)
 }
 
 // service is a *node.Node, or a wrapper that lets drills control it.

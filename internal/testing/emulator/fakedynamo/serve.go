@@ -157,7 +157,7 @@ func (in *input) condition(expression string) (cond func(Item) bool, err *apiErr
 	return nil, invalid("the condition is %q, want attribute_not_exists(#key) or #name = :value", expression)
 }
 
-// describe reports the settings that coordd arbiter create-table would apply.
+// describe reports the settings that coordd arbiter init would apply.
 func (t *Table) describe() any {
 	return object{"Table": object{
 		"TableName":                 t.name,

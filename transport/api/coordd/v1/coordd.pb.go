@@ -5141,7 +5141,8 @@ type Authority struct {
 	FailbackWait       string                 `protobuf:"bytes,42,opt,name=failback_wait,json=failbackWait,proto3" json:"failback_wait,omitempty"`               // why the last attempt to fail back failed; set in fallback mode
 	FailbackNextStep   string                 `protobuf:"bytes,44,opt,name=failback_next_step,json=failbackNextStep,proto3" json:"failback_next_step,omitempty"` // what to do about failback_wait, if known
 	RunsPaused         bool                   `protobuf:"varint,43,opt,name=runs_paused,json=runsPaused,proto3" json:"runs_paused,omitempty"`                    // a recovery of the arbiter has paused all runs and restores
-	Name               string                 `protobuf:"bytes,45,opt,name=name,proto3" json:"name,omitempty"`                                                   // the cluster's name in the arbiter
+	ArbiterId          string                 `protobuf:"bytes,45,opt,name=arbiter_id,json=arbiterId,proto3" json:"arbiter_id,omitempty"`                        // empty until a store has responded
+	AnyArbiterId       bool                   `protobuf:"varint,20,opt,name=any_arbiter_id,json=anyArbiterId,proto3" json:"any_arbiter_id,omitempty"`            // this node was started with --arbiter-id any
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -5344,11 +5345,18 @@ func (x *Authority) GetRunsPaused() bool {
 	return false
 }
 
-func (x *Authority) GetName() string {
+func (x *Authority) GetArbiterId() string {
 	if x != nil {
-		return x.Name
+		return x.ArbiterId
 	}
 	return ""
+}
+
+func (x *Authority) GetAnyArbiterId() bool {
+	if x != nil {
+		return x.AnyArbiterId
+	}
+	return false
 }
 
 // ArbiterHealth describes the arbiter, or one of its stores.
@@ -6380,7 +6388,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"topicBytes\x12*\n" +
 	"\x0egossip_members\x18\v \x01(\rH\x00R\rgossipMembers\x88\x01\x01B\x11\n" +
-	"\x0f_gossip_members\"\xf9\x06\n" +
+	"\x0f_gossip_members\"\xaa\a\n" +
 	"\tAuthority\x12\x12\n" +
 	"\x04mode\x18\x01 \x01(\tR\x04mode\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x1d\n" +
@@ -6410,8 +6418,10 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\rfailback_wait\x18* \x01(\tR\ffailbackWait\x12,\n" +
 	"\x12failback_next_step\x18, \x01(\tR\x10failbackNextStep\x12\x1f\n" +
 	"\vruns_paused\x18+ \x01(\bR\n" +
-	"runsPaused\x12\x12\n" +
-	"\x04name\x18- \x01(\tR\x04name\"\xac\x02\n" +
+	"runsPaused\x12\x1d\n" +
+	"\n" +
+	"arbiter_id\x18- \x01(\tR\tarbiterId\x12$\n" +
+	"\x0eany_arbiter_id\x18\x14 \x01(\bR\fanyArbiterId\"\xac\x02\n" +
 	"\rArbiterHealth\x12\x14\n" +
 	"\x05store\x18\x01 \x01(\tR\x05store\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\"\n" +

@@ -25,12 +25,6 @@ type healthStore struct {
 	inner   healthReporter
 }
 
-// Replicated passes on what the node asks a store to choose its timeouts.
-func (s *healthStore) Replicated() bool {
-	r, ok := s.inner.(interface{ Replicated() bool })
-	return ok && r.Replicated()
-}
-
 var errCut = errors.New("connection cut by a drill")
 
 // Health returns the underlying store's health, marked unreachable while the connection is cut.

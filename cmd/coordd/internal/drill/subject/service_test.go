@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
@@ -31,12 +32,12 @@ func startService(t *testing.T) *Service { return startServiceIn(t, "") }
 func startServiceIn(t *testing.T, data string) *Service {
 	t.Helper()
 	s, err := NewService(node.Config{
-		Name: "n1", InMemory: data == "", DataDir: data, Listen: "127.0.0.1:0", Arbiter: store{arbiter.NewMemory()},
+		Name: "n1", InMemory: data == "", DataDir: data, Listen: "127.0.0.1:0",
 		ElectionTimeout: 300 * time.Millisecond, RebootstrapAfter: time.Second,
-		Authority: node.AuthorityConfig{
+		Arbiter: store{setup.Memory(setup.Settings{
 			Lease: time.Second, MinGracePeriod: time.Second,
 			Shards: leases.Shards{Count: 2, Bytes: leases.MinShardBytes},
-		},
+		})},
 	})
 	if err != nil {
 		t.Fatal(err)

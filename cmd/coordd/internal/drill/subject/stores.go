@@ -6,44 +6,43 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/replicated"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/faulty"
 )
 
-// Stores is a replicated arbiter with one in-memory store at each of several sites. It is not safe
-// for concurrent use, but the arbiters that it opens are.
+// Stores is an arbiter whose stores can be cut off. It is not safe for concurrent use, but the arbiters that it opens
+// are.
 type Stores struct {
-	stores []siteStore
-	opened []*replicated.Store
+	id       string
+	replicas []replicated.Replica
+	stores   []siteStore
+	opened   []*replicated.Store
 }
 
 type siteStore struct {
 	*faulty.Store
-	memory *arbiter.Memory
+	direct arbiter.Lister
 	site   string
 }
 
-func (s siteStore) Keys(ctx context.Context) ([]string, error) { return s.memory.Keys(ctx) }
+func (s siteStore) Keys(ctx context.Context) ([]string, error) { return s.direct.Keys(ctx) }
 
-// NewStores creates and initializes the stores.
-func NewStores(ctx context.Context, sites ...string) (*Stores, error) {
+// NewStores initializes an arbiter in the stores, under a prefix.
+func NewStores(ctx context.Context, in []replicated.Replica, prefix string, settings setup.Settings) (*Stores, error) {
 	s := &Stores{}
-	for _, site := range sites {
-		memory := arbiter.NewMemory()
-		s.stores = append(s.stores, siteStore{faulty.New(memory), memory, site})
+	for _, r := range in {
+		store := siteStore{faulty.New(r.Store), r.Store, r.Site}
+		r.Store, r.Prefix = store, prefix
+		s.stores, s.replicas = append(s.stores, store), append(s.replicas, r)
 	}
-	return s, replicated.Init(ctx, s.replicas(), replicated.Options{})
-}
-
-func (s *Stores) replicas() (all []replicated.Replica) {
-	for _, store := range s.stores {
-		all = append(all, replicated.Replica{Store: store, Name: "memory at " + store.site, Site: store.site})
-	}
-	return all
+	info, err := setup.Init(ctx, s.replicas, settings, replicated.Options{})
+	s.id = info.ID
+	return s, err
 }
 
 // Open returns the arbiter for one member. log may be nil.
 func (s *Stores) Open(log *slog.Logger) arbiter.Store {
-	store := replicated.New(s.replicas(), log)
+	store := replicated.New(s.id, s.replicas, log)
 	s.opened = append(s.opened, store)
 	return store
 }

@@ -353,9 +353,6 @@ func (x *TakeoverResponse) GetEpoch() uint32 {
 
 type AdoptRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Shards        uint32                 `protobuf:"varint,1,opt,name=shards,proto3" json:"shards,omitempty"` // 0: the default
-	ShardBytes    uint32                 `protobuf:"varint,2,opt,name=shard_bytes,json=shardBytes,proto3" json:"shard_bytes,omitempty"`
-	LeaseMs       uint32                 `protobuf:"varint,3,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"` // length of the authority lease
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -388,27 +385,6 @@ func (x *AdoptRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use AdoptRequest.ProtoReflect.Descriptor instead.
 func (*AdoptRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_admin_v1_admin_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *AdoptRequest) GetShards() uint32 {
-	if x != nil {
-		return x.Shards
-	}
-	return 0
-}
-
-func (x *AdoptRequest) GetShardBytes() uint32 {
-	if x != nil {
-		return x.ShardBytes
-	}
-	return 0
-}
-
-func (x *AdoptRequest) GetLeaseMs() uint32 {
-	if x != nil {
-		return x.LeaseMs
-	}
-	return 0
 }
 
 type AdoptResponse struct {
@@ -875,12 +851,8 @@ const file_coordd_admin_v1_admin_proto_rawDesc = "" +
 	"\bpause_ms\x18\x02 \x01(\rR\apauseMs\"\x11\n" +
 	"\x0fTakeoverRequest\"(\n" +
 	"\x10TakeoverResponse\x12\x14\n" +
-	"\x05epoch\x18\x01 \x01(\rR\x05epoch\"b\n" +
-	"\fAdoptRequest\x12\x16\n" +
-	"\x06shards\x18\x01 \x01(\rR\x06shards\x12\x1f\n" +
-	"\vshard_bytes\x18\x02 \x01(\rR\n" +
-	"shardBytes\x12\x19\n" +
-	"\blease_ms\x18\x03 \x01(\rR\aleaseMs\"%\n" +
+	"\x05epoch\x18\x01 \x01(\rR\x05epoch\"\x0e\n" +
+	"\fAdoptRequest\"%\n" +
 	"\rAdoptResponse\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\rR\x05epoch\"#\n" +
 	"\x11RaiseEpochRequest\x12\x0e\n" +

@@ -25,12 +25,9 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// FloorsRequest continues after an earlier response. With another table_id, it starts from the beginning.
 type FloorsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	TableId       uint64                 `protobuf:"varint,1,opt,name=table_id,json=tableId,proto3" json:"table_id,omitempty"`
-	After         uint64                 `protobuf:"varint,2,opt,name=after,proto3" json:"after,omitempty"`    // that response's last
-	Cluster       []byte                 `protobuf:"bytes,3,opt,name=cluster,proto3" json:"cluster,omitempty"` // 16 bytes; a member of another cluster returns nothing
+	Cluster       []byte                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"` // 16 bytes; a member of another cluster returns nothing
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -65,20 +62,6 @@ func (*FloorsRequest) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{0}
 }
 
-func (x *FloorsRequest) GetTableId() uint64 {
-	if x != nil {
-		return x.TableId
-	}
-	return 0
-}
-
-func (x *FloorsRequest) GetAfter() uint64 {
-	if x != nil {
-		return x.After
-	}
-	return 0
-}
-
 func (x *FloorsRequest) GetCluster() []byte {
 	if x != nil {
 		return x.Cluster
@@ -88,9 +71,7 @@ func (x *FloorsRequest) GetCluster() []byte {
 
 type FloorsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	TableId       uint64                 `protobuf:"varint,1,opt,name=table_id,json=tableId,proto3" json:"table_id,omitempty"` // random at each start
-	Last          uint64                 `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`                      // the sequence number of the last change that floors covers
-	Floors        []byte                 `protobuf:"bytes,3,opt,name=floors,proto3" json:"floors,omitempty"`                   // up to 4,096 times a register's ID, its version and a Lamport stamp, each 8 bytes, big-endian
+	Floors        map[string]uint64      `protobuf:"bytes,1,rep,name=floors,proto3" json:"floors,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // versions of the root register and the shards, by key
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -125,21 +106,7 @@ func (*FloorsResponse) Descriptor() ([]byte, []int) {
 	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{1}
 }
 
-func (x *FloorsResponse) GetTableId() uint64 {
-	if x != nil {
-		return x.TableId
-	}
-	return 0
-}
-
-func (x *FloorsResponse) GetLast() uint64 {
-	if x != nil {
-		return x.Last
-	}
-	return 0
-}
-
-func (x *FloorsResponse) GetFloors() []byte {
+func (x *FloorsResponse) GetFloors() map[string]uint64 {
 	if x != nil {
 		return x.Floors
 	}
@@ -2184,7 +2151,7 @@ type ForwardRenewalsRequest_Renewal struct {
 
 func (x *ForwardRenewalsRequest_Renewal) Reset() {
 	*x = ForwardRenewalsRequest_Renewal{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2196,7 +2163,7 @@ func (x *ForwardRenewalsRequest_Renewal) String() string {
 func (*ForwardRenewalsRequest_Renewal) ProtoMessage() {}
 
 func (x *ForwardRenewalsRequest_Renewal) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2230,15 +2197,14 @@ var File_coordd_peer_v1_peer_proto protoreflect.FileDescriptor
 
 const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\x1a\x1bcoordd/admin/v1/admin.proto\x1a\x16coordd/v1/coordd.proto\"Z\n" +
-	"\rFloorsRequest\x12\x19\n" +
-	"\btable_id\x18\x01 \x01(\x04R\atableId\x12\x14\n" +
-	"\x05after\x18\x02 \x01(\x04R\x05after\x12\x18\n" +
-	"\acluster\x18\x03 \x01(\fR\acluster\"W\n" +
-	"\x0eFloorsResponse\x12\x19\n" +
-	"\btable_id\x18\x01 \x01(\x04R\atableId\x12\x12\n" +
-	"\x04last\x18\x02 \x01(\x04R\x04last\x12\x16\n" +
-	"\x06floors\x18\x03 \x01(\fR\x06floors\"\x86\x01\n" +
+	"\x19coordd/peer/v1/peer.proto\x12\x0ecoordd.peer.v1\x1a\x1bcoordd/admin/v1/admin.proto\x1a\x16coordd/v1/coordd.proto\")\n" +
+	"\rFloorsRequest\x12\x18\n" +
+	"\acluster\x18\x01 \x01(\fR\acluster\"\x8f\x01\n" +
+	"\x0eFloorsResponse\x12B\n" +
+	"\x06floors\x18\x01 \x03(\v2*.coordd.peer.v1.FloorsResponse.FloorsEntryR\x06floors\x1a9\n" +
+	"\vFloorsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x86\x01\n" +
 	"\rSurveyRequest\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\fR\acluster\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x1d\n" +
@@ -2454,7 +2420,7 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
 	(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
@@ -2483,77 +2449,79 @@ var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*JoinResponse)(nil),                   // 24: coordd.peer.v1.JoinResponse
 	(*ConfirmRequest)(nil),                 // 25: coordd.peer.v1.ConfirmRequest
 	(*ConfirmResponse)(nil),                // 26: coordd.peer.v1.ConfirmResponse
-	(*ForwardRenewalsRequest_Renewal)(nil), // 27: coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	nil,                                    // 28: coordd.peer.v1.HelloResponse.SettingsEntry
-	nil,                                    // 29: coordd.peer.v1.HelloResponse.RuleClientsEntry
-	(*v1.RemoveRequest)(nil),               // 30: coordd.admin.v1.RemoveRequest
-	(*v1.TransferLeadershipRequest)(nil),   // 31: coordd.admin.v1.TransferLeadershipRequest
-	(*v1.BreakRequest)(nil),                // 32: coordd.admin.v1.BreakRequest
-	(*v1.HandoverRequest)(nil),             // 33: coordd.admin.v1.HandoverRequest
-	(*v1.AdoptRequest)(nil),                // 34: coordd.admin.v1.AdoptRequest
-	(*v1.RaiseEpochRequest)(nil),           // 35: coordd.admin.v1.RaiseEpochRequest
-	(*v1.RemoveResponse)(nil),              // 36: coordd.admin.v1.RemoveResponse
-	(*v1.TransferLeadershipResponse)(nil),  // 37: coordd.admin.v1.TransferLeadershipResponse
-	(*v1.BreakResponse)(nil),               // 38: coordd.admin.v1.BreakResponse
-	(*v1.HandoverResponse)(nil),            // 39: coordd.admin.v1.HandoverResponse
-	(*v1.AdoptResponse)(nil),               // 40: coordd.admin.v1.AdoptResponse
-	(*v1.RaiseEpochResponse)(nil),          // 41: coordd.admin.v1.RaiseEpochResponse
-	(*v11.QuotaUse)(nil),                   // 42: coordd.v1.QuotaUse
+	nil,                                    // 27: coordd.peer.v1.FloorsResponse.FloorsEntry
+	(*ForwardRenewalsRequest_Renewal)(nil), // 28: coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	nil,                                    // 29: coordd.peer.v1.HelloResponse.SettingsEntry
+	nil,                                    // 30: coordd.peer.v1.HelloResponse.RuleClientsEntry
+	(*v1.RemoveRequest)(nil),               // 31: coordd.admin.v1.RemoveRequest
+	(*v1.TransferLeadershipRequest)(nil),   // 32: coordd.admin.v1.TransferLeadershipRequest
+	(*v1.BreakRequest)(nil),                // 33: coordd.admin.v1.BreakRequest
+	(*v1.HandoverRequest)(nil),             // 34: coordd.admin.v1.HandoverRequest
+	(*v1.AdoptRequest)(nil),                // 35: coordd.admin.v1.AdoptRequest
+	(*v1.RaiseEpochRequest)(nil),           // 36: coordd.admin.v1.RaiseEpochRequest
+	(*v1.RemoveResponse)(nil),              // 37: coordd.admin.v1.RemoveResponse
+	(*v1.TransferLeadershipResponse)(nil),  // 38: coordd.admin.v1.TransferLeadershipResponse
+	(*v1.BreakResponse)(nil),               // 39: coordd.admin.v1.BreakResponse
+	(*v1.HandoverResponse)(nil),            // 40: coordd.admin.v1.HandoverResponse
+	(*v1.AdoptResponse)(nil),               // 41: coordd.admin.v1.AdoptResponse
+	(*v1.RaiseEpochResponse)(nil),          // 42: coordd.admin.v1.RaiseEpochResponse
+	(*v11.QuotaUse)(nil),                   // 43: coordd.v1.QuotaUse
 }
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
-	10, // 0: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
-	11, // 1: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
-	13, // 2: coordd.peer.v1.PromiseRequest.inherit:type_name -> coordd.peer.v1.Inheritance
-	27, // 3: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	30, // 4: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
-	31, // 5: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
-	32, // 6: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
-	33, // 7: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
-	34, // 8: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
-	35, // 9: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
-	36, // 10: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
-	37, // 11: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
-	38, // 12: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
-	39, // 13: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
-	40, // 14: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
-	41, // 15: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
-	19, // 16: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
-	19, // 17: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
-	19, // 18: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
-	19, // 19: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
-	8,  // 20: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
-	22, // 21: coordd.peer.v1.HelloResponse.security:type_name -> coordd.peer.v1.Security
-	42, // 22: coordd.peer.v1.HelloResponse.domain_quotas:type_name -> coordd.v1.QuotaUse
-	28, // 23: coordd.peer.v1.HelloResponse.settings:type_name -> coordd.peer.v1.HelloResponse.SettingsEntry
-	29, // 24: coordd.peer.v1.HelloResponse.rule_clients:type_name -> coordd.peer.v1.HelloResponse.RuleClientsEntry
-	19, // 25: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
-	20, // 26: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
-	23, // 27: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
-	25, // 28: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	12, // 29: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
-	2,  // 30: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
-	15, // 31: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
-	4,  // 32: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
-	6,  // 33: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
-	17, // 34: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
-	0,  // 35: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
-	9,  // 36: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
-	21, // 37: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
-	24, // 38: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
-	26, // 39: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	14, // 40: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
-	3,  // 41: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
-	16, // 42: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
-	5,  // 43: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
-	7,  // 44: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
-	18, // 45: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
-	1,  // 46: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
-	9,  // 47: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
-	37, // [37:48] is the sub-list for method output_type
-	26, // [26:37] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	27, // 0: coordd.peer.v1.FloorsResponse.floors:type_name -> coordd.peer.v1.FloorsResponse.FloorsEntry
+	10, // 1: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
+	11, // 2: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
+	13, // 3: coordd.peer.v1.PromiseRequest.inherit:type_name -> coordd.peer.v1.Inheritance
+	28, // 4: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	31, // 5: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
+	32, // 6: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
+	33, // 7: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
+	34, // 8: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
+	35, // 9: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
+	36, // 10: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
+	37, // 11: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
+	38, // 12: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
+	39, // 13: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
+	40, // 14: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
+	41, // 15: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
+	42, // 16: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
+	19, // 17: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
+	19, // 18: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
+	19, // 19: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
+	19, // 20: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
+	8,  // 21: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
+	22, // 22: coordd.peer.v1.HelloResponse.security:type_name -> coordd.peer.v1.Security
+	43, // 23: coordd.peer.v1.HelloResponse.domain_quotas:type_name -> coordd.v1.QuotaUse
+	29, // 24: coordd.peer.v1.HelloResponse.settings:type_name -> coordd.peer.v1.HelloResponse.SettingsEntry
+	30, // 25: coordd.peer.v1.HelloResponse.rule_clients:type_name -> coordd.peer.v1.HelloResponse.RuleClientsEntry
+	19, // 26: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
+	20, // 27: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
+	23, // 28: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
+	25, // 29: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
+	12, // 30: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
+	2,  // 31: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
+	15, // 32: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
+	4,  // 33: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
+	6,  // 34: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
+	17, // 35: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
+	0,  // 36: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
+	9,  // 37: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
+	21, // 38: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
+	24, // 39: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
+	26, // 40: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
+	14, // 41: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
+	3,  // 42: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
+	16, // 43: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
+	5,  // 44: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
+	7,  // 45: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
+	18, // 46: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
+	1,  // 47: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
+	9,  // 48: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
+	38, // [38:49] is the sub-list for method output_type
+	27, // [27:38] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_coordd_peer_v1_peer_proto_init() }
@@ -2572,7 +2540,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_peer_v1_peer_proto_rawDesc), len(file_coordd_peer_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   30,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -57,7 +57,7 @@ type PeerClient interface {
 	TakeDomain(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[TakeDomainRequest, TakeDomainResponse], error)
 	// Admin carries an admin request that a member forwards to the leader or a delegate.
 	Admin(ctx context.Context, in *AdminRequest, opts ...grpc.CallOption) (*AdminResponse, error)
-	// Floors returns the versions of the arbiter's registers that a member knows (section 7b).
+	// Floors returns the versions of the arbiter's registers that a member knows (section 7a).
 	Floors(ctx context.Context, in *FloorsRequest, opts ...grpc.CallOption) (*FloorsResponse, error)
 	// Stream is the ordered, symmetric stream between two members. It carries fragmented
 	// messages on several channels. Each side sends exactly one handshake, as its first frame.
@@ -223,7 +223,7 @@ type PeerServer interface {
 	TakeDomain(grpc.ClientStreamingServer[TakeDomainRequest, TakeDomainResponse]) error
 	// Admin carries an admin request that a member forwards to the leader or a delegate.
 	Admin(context.Context, *AdminRequest) (*AdminResponse, error)
-	// Floors returns the versions of the arbiter's registers that a member knows (section 7b).
+	// Floors returns the versions of the arbiter's registers that a member knows (section 7a).
 	Floors(context.Context, *FloorsRequest) (*FloorsResponse, error)
 	// Stream is the ordered, symmetric stream between two members. It carries fragmented
 	// messages on several channels. Each side sends exactly one handshake, as its first frame.

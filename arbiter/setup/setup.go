@@ -1,0 +1,108 @@
+// Package setup creates the arbiter of a new cluster, as coordd arbiter init does.
+package setup
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/replicated"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/registers"
+	"github.com/coordd/coordd/leases"
+)
+
+// Settings are fixed for the life of an arbiter. Zero values select the defaults.
+type Settings struct {
+	// Lease is the authority lease: how long an isolated leader keeps serving. It accounts for most
+	// of the takeover time. The range is 1 s to 1 min (default 5 s).
+	Lease time.Duration
+	// Shards is the layout of the lease table in the arbiter (default: leases.DefaultShards shards
+	// of leases.DefaultShardBytes).
+	Shards leases.Shards
+	// MinGracePeriod is the lowest TTL ceiling, and therefore the shortest grace period after a
+	// takeover that more than half of the voters do not survive (default 30 s).
+	MinGracePeriod time.Duration
+}
+
+func (s Settings) params() authority.Params {
+	return authority.NewParams(s.Lease, s.MinGracePeriod, s.Shards)
+}
+
+// Validate returns a *leases.InvalidError, which names the setting by its flag in coordd arbiter init, or nil.
+func (s Settings) Validate() error {
+	millis := func(flag string, d, low, high time.Duration) error {
+		if d != 0 && (d < low || d > high || d%time.Millisecond != 0) {
+			return leases.Invalidf(flag, d, "%v to %v, in whole milliseconds", low, high)
+		}
+		return nil
+	}
+	number := func(flag string, n, low, high uint32) error {
+		if n != 0 && (n < low || n > high) {
+			return leases.Invalidf(flag, n, "%d to %d", low, high)
+		}
+		return nil
+	}
+	return cmp.Or(
+		millis("--authority-lease", s.Lease, authority.MinLease, authority.MaxLease),
+		millis("--min-grace-period", s.MinGracePeriod, leases.MinTTL, leases.MaxTTL),
+		number("--shards", s.Shards.Count, 1, leases.MaxShards),
+		number("--shard-bytes", s.Shards.Bytes, leases.MinShardBytes, leases.MaxShardBytes))
+}
+
+// Info describes an arbiter.
+type Info struct {
+	ID       string    // for replicated.New and coordd serve --arbiter-id
+	Cluster  leases.ID // of the cluster that uses it or will bootstrap in it; one that adopts it keeps its own
+	Claimed  bool      // a cluster uses it
+	Settings Settings
+}
+
+// Init makes one to three empty stores an arbiter. Their tables or containers must exist. If they already form an
+// arbiter, Init only describes it, and fails if a setting that is not zero differs. After an error, it can be called
+// again.
+//
+// Call Init once, and keep the ID in the members' configuration. A program that takes the ID from Init at every start
+// would form a second cluster if the stores were wiped.
+func Init(ctx context.Context, stores []replicated.Replica, s Settings, o replicated.Options) (Info, error) {
+	if err := s.Validate(); err != nil {
+		return Info{}, err
+	}
+	id, err := replicated.Init(ctx, stores, registers.Initial(leases.NewID(), s.params()), o)
+	if err != nil {
+		return Info{}, err
+	}
+	set := replicated.New(id, stores, nil)
+	defer set.Close()
+	root, err := registers.LoadRoot(ctx, set)
+	if err != nil {
+		return Info{}, err
+	}
+	p := root.Params
+	return Info{id, root.Cluster, root.Claimed(), Settings{p.Lease(), p.Shards, p.MinGrace()}}, cmp.Or(
+		unchanged("--authority-lease", s.Lease, p.Lease()),
+		unchanged("--min-grace-period", s.MinGracePeriod, p.MinGrace()),
+		unchanged("--shards", s.Shards.Count, p.Shards.Count),
+		unchanged("--shard-bytes", s.Shards.Bytes, p.Shards.Bytes))
+}
+
+func unchanged[T time.Duration | uint32](flag string, wanted, found T) error {
+	if wanted != 0 && wanted != found {
+		return leases.Invalidf(flag, wanted, "%v, because the arbiter exists and its settings cannot change", found)
+	}
+	return nil
+}
+
+// Memory returns a new arbiter in memory, for development and tests. It panics if the settings are invalid.
+func Memory(s Settings) *arbiter.Memory {
+	err, m := s.Validate(), arbiter.NewMemory()
+	if err != nil {
+		panic(err)
+	}
+	for key, data := range registers.Initial(leases.NewID(), s.params()) {
+		w := arbiter.Write{Nonce: arbiter.NewNonce(), Data: data}
+		_ = m.CompareAndSwap(context.Background(), key, 0, w) // the register is new and valid
+	}
+	return m
+}
