@@ -4,12 +4,14 @@ package setup
 import (
 	"cmp"
 	"context"
+	"maps"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
+	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -26,8 +28,10 @@ type Settings struct {
 	MinGracePeriod time.Duration
 }
 
-func (s Settings) params() authority.Params {
-	return authority.NewParams(s.Lease, s.MinGracePeriod, s.Shards)
+func (s Settings) registers() map[string][]byte {
+	all := registers.Initial(leases.NewID(), authority.NewParams(s.Lease, s.MinGracePeriod, s.Shards))
+	maps.Copy(all, runstore.Initial())
+	return all
 }
 
 // Validate returns a *leases.InvalidError, which names the setting by its flag in coordd arbiter init, or nil.
@@ -69,7 +73,7 @@ func Init(ctx context.Context, stores []replicated.Replica, s Settings, o replic
 	if err := s.Validate(); err != nil {
 		return Info{}, err
 	}
-	id, err := replicated.Init(ctx, stores, registers.Initial(leases.NewID(), s.params()), o)
+	id, err := replicated.Init(ctx, stores, s.registers(), o)
 	if err != nil {
 		return Info{}, err
 	}
@@ -100,7 +104,7 @@ func Memory(s Settings) *arbiter.Memory {
 	if err != nil {
 		panic(err)
 	}
-	for key, data := range registers.Initial(leases.NewID(), s.params()) {
+	for key, data := range s.registers() {
 		w := arbiter.Write{Nonce: arbiter.NewNonce(), Data: data}
 		_ = m.CompareAndSwap(context.Background(), key, 0, w) // the register is new and valid
 	}

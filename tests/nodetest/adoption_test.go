@@ -181,7 +181,7 @@ func (c *Cluster) holdBump(leader int) (reached func() bool) {
 	})
 	return func() bool {
 		a := c.Node(leader).Status().Authority
-		return a != nil && a.Sequence == 1
+		return a != nil && a.Sequence == 2
 	}
 }
 

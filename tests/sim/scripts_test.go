@@ -292,7 +292,9 @@ func (s *Sim) replacesLeader(delay time.Duration, before ...stage) []stage {
 // The second failure must not restart the whole wait for a takeover (V23).
 func windowShort(s *Sim) {
 	s.script(stages(
-		s.replacesLeader(s.lease*6/10),
+		s.replacesLeader(s.lease*6/10, when("n2 has read n0's last write", func() bool {
+			return s.nodes[2].version == s.arbiter.regs[rootKey].Version
+		})),
 		stage{
 			desc: "n2 has taken over", when: s.mode(authority.Fallback), timeout: s.lease * 9 / 10, invariant: "live",
 		},

@@ -27,7 +27,7 @@ bool damaged;
 
 bool paused, jobDamaged; /* the job register */
 byte jobLost, found;     /* when a damaged bucket was last found; the current time */
-bool rootLost;           /* R is missing or below its floor */
+bool rootLost;           /* the store has no vote, or R is below its floor */
 byte runsLost, resumed;  /* in R, and in the cluster's register */
 byte issued, holder;     /* the last token, and the one that holds the lease */
 
@@ -58,18 +58,16 @@ inline read() {
 #ifndef M_DAMAGED
     !damaged;
 #endif
+#ifndef M_NOROOT
+    !rootLost;
+#endif
     o = outcome; t = token; n = number; s = stamp; v = version
   }
 }
 
 /* O5. A request that fails has no further effect, so the model blocks it. */
 inline checkCluster() {
-  atomic {
-#ifndef M_NOROOT
-    !rootLost;
-#endif
-    epoch = runsLost
-  };
+  epoch = runsLost; /* nodes restart after a recovery, so their cached R has it */
 #ifdef M_RESUMEALL
   epoch == 0 || resumed > 0
 #else
@@ -96,9 +94,6 @@ inline start() {
 #endif
   do
   ::
-#ifdef M_ROOTFIRST
-     checkCluster();
-#endif
 #ifdef M_JOBFIRST
      checkJob();
 #endif
@@ -113,7 +108,7 @@ inline start() {
 #endif
      :: else
      fi;
-#if defined(LOSS) && !defined(M_ROOTFIRST)
+#ifdef LOSS
      checkCluster();
 #endif
 #if (defined(PAUSE) || defined(LOSS)) && !defined(M_JOBFIRST)

@@ -13,7 +13,7 @@ import (
 )
 
 func TestForeignRootErrorGivesCauseAndRemedy(t *testing.T) {
-	const hint = "use a different cluster name or arbiter table"
+	const hint = "check --arbiter and --arbiter-id"
 	for data, wants := range map[string][]string{
 		"hello":              {`cannot parse "hello"`, hint},
 		"{}":                 {`cannot parse "{}"`, "invalid format", hint},
@@ -36,7 +36,7 @@ func TestForeignRootErrorGivesCauseAndRemedy(t *testing.T) {
 	m := New(Config{Cluster: someCluster})
 	err := m.checkCluster(Root{Cluster: leases.ID{9}})
 	for _, want := range []string{
-		leases.ID{9}.String(), someCluster.String(), "check the cluster name and arbiter table",
+		leases.ID{9}.String(), someCluster.String(), "check --arbiter and --arbiter-id",
 		"an empty data directory",
 	} {
 		if !errors.Is(err, ErrForeign) || !strings.Contains(err.Error(), want) {
@@ -93,7 +93,7 @@ const storedRootV1 = `{"format":1,"cluster":"01000000000000000000000000000000",`
 	`"grace_done":true,"pinned":true,"members":[{"name":"a","server_id":"a.1","address":"a:1","site":"s"}],` +
 	`"history":[{"epoch":3,"mode":"fallback","node":"a","reason":"takeover","at":"2026-01-02T03:04:05Z"}],` +
 	`"failback":{"started":true,"forced":true,"failures":1,"cause":"c","next_step":"n"},` +
-	`"level":1,"short_writes":5,"runs_lost":1,"revision":6,` +
+	`"level":1,"short_writes":5,"runs_lost":1,` +
 	`"proof_key":"0300000000000000000000000000000000000000000000000000000000000000"}`
 
 func TestRootEncodingIsFixedAndIgnoresUnknownFields(t *testing.T) {
@@ -107,7 +107,7 @@ func TestRootEncodingIsFixedAndIgnoresUnknownFields(t *testing.T) {
 
 func TestRecoveryKeepsFeatureLevel(t *testing.T) {
 	old := Root{Level: 2}
-	if !old.needsBackup(&Root{Level: 1}) || old.Recovered(someGroup, time.Time{}).Level != 2 {
-		t.Error("a recovery from the backup would lower the level")
+	if old.Recovered(someGroup, time.Time{}).Level != 2 {
+		t.Error("a recovery would lower the level")
 	}
 }

@@ -209,7 +209,7 @@ const (
 	RecoverySeals
 	// RecoveryTakeover: after a recovery, only a takeover starts serving (section 7a, S87).
 	RecoveryTakeover
-	// VersionFloors: a register below a version that any node has seen is lost (section 7b, S92).
+	// VersionFloors: a register below a version that any node has seen is lost (section 7a, S92).
 	VersionFloors
 	// HandoverReclaims: a handover writes leases to the shards as reclaims (section 8, S10).
 	HandoverReclaims

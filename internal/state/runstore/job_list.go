@@ -37,9 +37,27 @@ type jobShard struct {
 
 func shardOf(lease string) int { return bucketOf(lease) % jobShards }
 
+func shardKey(index int) string { return fmt.Sprint("jobs/", index) }
+
+// Initial returns the registers of an empty list of jobs, by key. They need not exist, but a read of a missing
+// register takes two requests.
+func Initial() map[string][]byte {
+	all := map[string][]byte{}
+	for i := range jobShards {
+		all[shardKey(i)] = encode(register{Format: format})
+	}
+	return all
+}
+
 // loadShard returns a damaged shard as empty. Its jobs return with their next runs.
-func (s *Store) loadShard(ctx context.Context, index int) (shard jobShard, err error) {
-	if err := s.read(ctx, fmt.Sprint("jobs/", index), &shard.register, &shard); err != nil {
+func (s *Store) loadShard(ctx context.Context, index int) (jobShard, error) {
+	return s.assumeShard(ctx, index, arbiter.Register{})
+}
+
+// assumeShard is like loadShard, but decodes last unless that is zero.
+func (s *Store) assumeShard(ctx context.Context, index int, last arbiter.Register) (shard jobShard, err error) {
+	shard.stored = last
+	if err := s.read(ctx, shardKey(index), &shard.register, &shard); err != nil {
 		return shard, err
 	}
 	if shard.now = s.now(); shard.damaged || shard.Jobs == nil {
@@ -160,6 +178,8 @@ func (shard *jobShard) apply(c listChange) error {
 
 // shardQueue lets concurrent changes of a shard share a write, because many jobs are due at once.
 type shardQueue struct {
+	last arbiter.Register // from the last write, which saves the next one a read; owned by the writer
+
 	mu      sync.Mutex // guards the fields below
 	pending []listChange
 	writing bool // a goroutine is emptying the queue
@@ -215,12 +235,16 @@ func (s *Store) writeShard(index int, changes []listChange) (refused []error, _ 
 	refused = make([]error, len(changes))
 	for try := 0; ; try++ {
 		request := arbiterqueue.WithRequest(ctx)
-		shard, err := s.loadShard(request, index)
+		last, guessed := &s.queues[index].last, try == 0 && s.queues[index].last.Version > 0
+		shard, err := s.assumeShard(request, index, *last)
 		if err == nil {
 			for i, c := range changes {
 				refused[i] = shard.apply(c)
 			}
 			err = shard.write(request, shard.encode())
+		}
+		if *last = shard.next; guessed && (err != nil || last.Version == 0) {
+			continue // only a write confirms the assumed state
 		}
 		maxDelay := callTimeout
 		if err == nil {
@@ -229,6 +253,7 @@ func (s *Store) writeShard(index int, changes []listChange) (refused []error, _ 
 		} else if errors.Is(err, arbiter.ErrConflict) {
 			maxDelay = 500 * time.Millisecond
 		}
+		*last = arbiter.Register{} // it is outdated after the pause
 		select {
 		case <-time.After(retry.FullJitter(try, maxDelay/25, maxDelay)):
 		case <-ctx.Done():

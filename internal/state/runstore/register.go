@@ -22,16 +22,19 @@ type register struct {
 	key     string
 	store   arbiter.Store
 	stored  arbiter.Register
-	damaged bool // the content is invalid, and may be partly decoded
+	next    arbiter.Register // the state that write left or found, if it knows one
+	damaged bool             // the content is invalid, and may be partly decoded
 }
 
-// read decodes a register into content, which embeds r. A missing or damaged register is not an error.
+// read decodes a register into content, which embeds r. A missing or damaged register is not an error. If
+// r.stored is set, read uses that instead of the arbiter.
 func (s *Store) read(ctx context.Context, key string, r *register, content any) (err error) {
 	if r.store, err = s.cfg.Arbiter(); err != nil {
 		return err
 	}
-	r.key = key
-	r.stored, err = r.store.Load(ctx, r.key)
+	if r.key = key; r.stored.Version == 0 {
+		r.stored, err = r.store.Load(ctx, r.key)
+	}
 	if d, ok := errors.AsType[*arbiter.DamagedError](err); ok {
 		r.stored, r.damaged = arbiter.Register{Version: d.Version}, true
 	} else if err != nil {
@@ -55,8 +58,13 @@ func (r *register) write(ctx context.Context, data []byte) error {
 		return nil
 	}
 	w := arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: r.stored.Nonce, Data: data}
-	switch err := r.store.CompareAndSwap(ctx, r.key, r.stored.Version, w); {
-	case err == nil || errors.Is(err, arbiter.ErrConflict):
+	err := r.store.CompareAndSwap(ctx, r.key, r.stored.Version, w)
+	switch conflict, lost := errors.AsType[*arbiter.ConflictError](err); {
+	case err == nil:
+		r.next = arbiter.Register{Version: r.stored.Version + 1, Nonce: w.Nonce, Data: data}
+		return nil
+	case lost:
+		r.next = conflict.Found
 		return err
 	case errors.Is(err, arbiter.ErrUnknown):
 		return errs.Errorf(leases.ErrUnknownOutcome, "the record may be written: %v", unreachable(err))

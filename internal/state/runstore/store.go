@@ -154,7 +154,7 @@ func (s *Store) tryStart(ctx context.Context, h runs.Holder, by leases.Owner, no
 	case old.Token > h.Token && s.cfg.Rules.On(rules.StartFence):
 		return old, job{}, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: old.Token}
 	}
-	// These come after the record, which may be from a new table (O5).
+	// These come after the record, because a pause is written before its result (O5).
 	c, err := s.loadConditions(ctx, h.Name)
 	if err != nil || old.Outcome == runs.Started && old.Token == h.Token { // this request is a retry
 		return old, c.job, err
