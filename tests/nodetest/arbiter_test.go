@@ -233,14 +233,14 @@ func (c *Cluster) leading() (leader int, ok bool) {
 	return leader, newest > 0
 }
 
-// adopt retries the adoption, across leader changes, until the root register exists.
+// adopt retries the adoption, across leader changes, until the root register is claimed.
 func (c *Cluster) adopt() {
 	c.t.Helper()
 	c.eventually("the arbiter is adopted", func() bool {
 		leader, ok := c.Serving()
 		n := c.Node(leader)
 		if !ok || n == nil {
-			return !c.Root().Cluster.IsZero()
+			return c.Root().Epoch > 0
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 		defer cancel()
@@ -252,7 +252,7 @@ func (c *Cluster) adopt() {
 			}
 			time.Sleep(500 * time.Millisecond)
 		}
-		return err == nil || !c.Root().Cluster.IsZero()
+		return err == nil || c.Root().Epoch > 0
 	})
 }
 
