@@ -80,9 +80,9 @@ func (j *joinReports) receive(root authority.Root, reports map[string]joinReport
 func (j *joinReports) update(change func(map[string]joinReport)) {
 	ctx, cancel := j.driver.callContext()
 	defer cancel()
-	key := j.cfg.ArbiterName + "/joining"
+	const key = "joining"
 	for range MaxMembers { // nodes that start together conflict in every turn
-		reg, err := j.arbiter.Load(ctx, key)
+		reg, err := j.cfg.Arbiter.Load(ctx, key)
 		if err != nil {
 			return
 		}
@@ -96,7 +96,7 @@ func (j *joinReports) update(change func(map[string]joinReport)) {
 		}
 		data, _ := json.Marshal(reports) // it has only strings
 		write := arbiter.Write{Nonce: arbiter.NewNonce(), Data: data, By: j.cfg.Name}
-		if !errors.As(j.arbiter.CompareAndSwap(ctx, key, reg.Version, write), new(*arbiter.ConflictError)) {
+		if !errors.As(j.cfg.Arbiter.CompareAndSwap(ctx, key, reg.Version, write), new(*arbiter.ConflictError)) {
 			return
 		}
 	}
