@@ -122,8 +122,7 @@ func TestLaterClientsDoNotDisplaceAScheduler(t *testing.T) {
 	integration(t, light)
 	ca := newCertAuthority(t)
 	at, _ := emptyTable(t)
-	_, addr := serveTLS(t, ca.issue("n1"), "--max-clients", "2",
-		"--bootstrap=false", "--arbiter", "dynamodb", "--arbiter-endpoint", at.endpoint)
+	_, addr := serveTLS(t, ca.issue("n1"), at.flags("--max-clients", "2", "--bootstrap=false")...)
 	f, err := pki.Client(ca.dir, "job", time.Hour)
 	noError(t, err)
 	start := func(script string, args ...string) *process {

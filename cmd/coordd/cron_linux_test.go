@@ -178,7 +178,7 @@ func listRuns(t *testing.T, addr, job string) []runs.Run {
 
 func TestCronRunsEachTimeOnce(t *testing.T) {
 	integration(t, heavy)
-	at, _ := emptyTable(t)
+	at, _ := emptyTable(t, quickSettings...)
 	q := newTwoSites(t, at).startAll()
 	k := startTicker(t, strings.Join(q.listen, ","),
 		strings.Join(slices.Concat(q.listen[2:], q.listen[:2]), ","))

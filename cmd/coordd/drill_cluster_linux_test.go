@@ -15,16 +15,12 @@ import (
 // startStaging starts an in-memory cluster of three, with --enable-drills on the named members.
 func startStaging(t *testing.T, drilled ...string) (addrs []string, members []*process) {
 	t.Helper()
-	at, _ := emptyTable(t)
+	at, _ := emptyTable(t, quickSettings...)
 	port := freePorts(t, 3)
 	for i, name := range []string{"n1", "n2", "n3"} {
 		addrs = append(addrs, ports.Loopback(port+i*portStep))
-		line := []string{
-			"serve", "--name", name, "--listen", addrs[i], "--arbiter", "dynamodb", "--arbiter-endpoint", at.endpoint,
-			"--shards", "8",
-			"--authority-lease", testAuthorityLease.String(), "--min-grace-period", testGracePeriod.String(),
-			"--rebootstrap-after", testRebootstrap.String(), "--election-timeout", testElection.String(),
-		}
+		line := at.flags("serve", "--name", name, "--listen", addrs[i],
+			"--rebootstrap-after", testRebootstrap.String(), "--election-timeout", testElection.String())
 		for _, d := range drilled {
 			if d == name {
 				line = append(line, "--enable-drills")

@@ -43,11 +43,11 @@ func TestDrillUsage(t *testing.T) {
 		{[]string{"nosuch"}, "want leader-killed, "},
 		{[]string{"planned", "--rounds", "0"}, "want 1 to 1000"},
 		{[]string{"planned", "--report", filepath.Join(t.TempDir(), "no", "such.html")}, "cannot write --report"},
-		{[]string{"planned", "--arbiter", "none"}, "want memory or dynamodb"},
+		{[]string{"planned", "--arbiter", "none"}, "want dynamodb://TABLE"},
 		{[]string{"planned", "--cluster", "127.0.0.1:1", "--default-timings"}, "has its own timings"},
 		{[]string{"planned", "--seed", "-1"}, "--seed"},
 		{
-			[]string{"planned", "--cluster", "127.0.0.1:1", "--arbiter", "memory"},
+			[]string{"planned", "--cluster", "127.0.0.1:1", "--arbiter", "dynamodb://coordd"},
 			"--cluster and --arbiter are mutually exclusive",
 		},
 	} {
@@ -59,8 +59,7 @@ func TestDrillUsage(t *testing.T) {
 }
 
 func TestDrillFailsWithUnreachableArbiter(t *testing.T) {
-	got := inProcess(t, "drill", "run", "planned", "--arbiter", "dynamodb", "--arbiter-region", "local",
-		"--arbiter-endpoint", "http://127.0.0.1:1")
+	got := inProcess(t, "drill", "run", "planned", "--arbiter", "dynamodb://coordd?region=r&endpoint=http://"+nowhere)
 	if got.code != cli.ExitUnavailable || got.stdout != "" {
 		t.Errorf("got %+v, want code %d", got, cli.ExitUnavailable)
 	}
@@ -101,8 +100,7 @@ func TestDrillsPassWithDefaultTimings(t *testing.T) {
 
 func TestDrillsOnDynamoDB(t *testing.T) {
 	tier.Require(t, tier.Soak)
-	arbiterTable(t)
-	runLocalDrills(t, "all", len(drill.Scenarios()), "--arbiter", "dynamodb")
+	runLocalDrills(t, "all", len(drill.Scenarios()), "--arbiter", arbiterTable(t).url())
 }
 
 func runLocalDrills(t *testing.T, name string, count int, more ...string) {

@@ -85,7 +85,7 @@ func (l *locks) putExpired(key, token string) {
 func TestImportDynamoDBLocks(t *testing.T) {
 	integration(t, light)
 	dynamolocal.Endpoint(t)
-	s := startSingle(t, "--arbiter", "none")
+	s := startSingle(t)
 	before := time.Now().Add(-time.Hour)
 
 	t.Run("tokens below the next one", func(t *testing.T) {
@@ -217,16 +217,9 @@ func TestImportDynamoDBLocks(t *testing.T) {
 
 func TestImportIsRejectedInFallbackMode(t *testing.T) {
 	integration(t, light)
-	useDynamoDBLocal(t)
-	if got := command(t, "arbiter", "create-table", "--emulator"); got.code != 0 {
-		t.Fatalf("got %+v, want a table", got)
-	}
 	s := newTestCluster(t)
 	s.members, s.addrs = s.members[:1], s.addrs[:1]
-	s.flags = []string{
-		"--data-dir", s.data(0), "--arbiter", "dynamodb", "--authority-lease", "2s", "--shards", "8",
-		"--election-timeout", "300ms",
-	}
+	s.flags = arbiterTable(t, quickSettings...).flags("--data-dir", s.data(0), "--election-timeout", "300ms")
 	s.start(0)
 	s.ready(30 * time.Second)
 	l := newLocks(t, s, "locks")

@@ -44,6 +44,12 @@ func launch(t *testing.T, args ...string) *process {
 	return startProcess(t, cmd)
 }
 
+func commandOf(t *testing.T, path string, args ...string) *exec.Cmd {
+	cmd := exec.Command(path, args...)
+	cmd.Env = environ(t)
+	return cmd
+}
+
 func startProcess(t *testing.T, cmd *exec.Cmd) *process {
 	t.Helper()
 	m := &process{t: t, args: cmd.Args[1:], cmd: cmd, ended: make(chan struct{})}

@@ -66,8 +66,8 @@ func startClouds(t *testing.T, stores int) *clouds {
 	for _, p := range c.providers {
 		c.stores = append(c.stores, "--arbiter", p.url)
 	}
-	c.start(0, 1, 2, 3) // they wait for the arbiter
-	c.arbiterCommand("init")
+	c.stores = append(c.stores, "--arbiter-id", initArbiter(t, binary(t), c.stores...))
+	c.start(0, 1, 2, 3)
 	c.waitRedundant()
 	return c
 }

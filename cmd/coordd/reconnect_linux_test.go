@@ -179,8 +179,6 @@ func TestManyClientsKeepLeases(t *testing.T) {
 // newLoadDeployment returns a deployment for many clients, whose nodes are not started yet.
 func newLoadDeployment(t *testing.T) *deployment {
 	d := newDeployment(t, arbiterTable(t))
-	// For a region that it does not know, the AWS SDK compiles regular expressions in every call.
-	setenv(t, "COORDD_ARBITER_REGION", "us-east-1")
 	// The proxies run in this process, where the clients would delay them.
 	d.addrs, d.arbiter = d.listen, slices.Repeat([]string{d.at.endpoint}, len(d.nodes))
 	f, err := pki.Client(filepath.Dir(d.client.ca), "holder", time.Hour) // no limit applies to a member's certificate

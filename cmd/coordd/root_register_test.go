@@ -1,8 +1,6 @@
 package main
 
 import (
-	"fmt"
-	"hash/crc32"
 	"maps"
 	"path/filepath"
 	"reflect"
@@ -21,56 +19,54 @@ import (
 
 func rootOf(table *fake.Table) fake.Item { return table.Get(authority.RootKey) }
 
-func rootItem(data string) fake.Item {
-	return withChecksum(fake.Item{
-		fake.Key:  {"S": authority.RootKey},
-		"Version": {"N": "7"},
-		"Nonce":   {"S": strings.Repeat("ab", 16)},
-		"Value":   {"S": data},
+// editRoot replaces the root register's data, even while a member writes it.
+func editRoot(t *testing.T, at table, edit func([]byte) []byte) {
+	t.Helper()
+	store, err := (&cli.ArbiterFlags{URLs: cli.URLList{at.url()}}).Open(t.Context(), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer cli.CloseStore(store)
+	eventually(t, 20*time.Second, "the root register is replaced", func() bool {
+		reg, err := store.Load(t.Context(), authority.RootKey)
+		return err == nil && store.CompareAndSwap(t.Context(), authority.RootKey, reg.Version,
+			arbiter.Write{Nonce: arbiter.NewNonce(), Data: edit(reg.Data)}) == nil
 	})
-}
-
-func withChecksum(i fake.Item) fake.Item {
-	covered := fmt.Sprintln(i[fake.Key]["S"], i["Version"]["N"], i["Nonce"]["S"]) + i["Value"]["S"]
-	i["Checksum"] = fake.Value{"S": fmt.Sprintf("%08x", crc32.ChecksumIEEE([]byte(covered)))}
-	return i
 }
 
 func startWithArbiter(t *testing.T, at table, more ...string) (m *process, addr string) {
 	t.Helper()
 	addr = ports.Loopback(freePorts(t, 1))
-	return launch(t, append([]string{
-		"serve", "--name", "n1", "--listen", addr, "--arbiter", "dynamodb", "--arbiter-endpoint", at.endpoint,
-		"--shards", "8",
-		"--authority-lease", "1s", "--election-timeout", "300ms",
-	}, more...)...), addr
+	args := at.flags("serve", "--name", "n1", "--listen", addr, "--election-timeout", "300ms")
+	return launch(t, append(args, more...)...), addr
 }
 
 // The node must not overwrite the register. It does not serve, and reports what it found.
 func TestUnreadableRootRegisterIsPreserved(t *testing.T) {
 	integration(t, light)
-	another := rootItem("{}")
-	another["Version"] = fake.Value{"S": "seven"}
 	for name, c := range map[string]struct {
-		item     fake.Item
-		wantText []string
+		data       string
+		attributes fake.Item
+		want       string
 	}{
-		"not JSON":   {rootItem("<xml/>"), []string{`cannot parse "<xml/>"`}},
-		"other JSON": {rootItem(`{"owner":"me"}`), []string{`cannot parse "{\"owner\":\"me\"}"`}},
-		"empty":      {rootItem(""), []string{`cannot parse ""`}},
-		"a later release": {
-			rootItem(`{"format":2,"new":true}`), []string{"root register of version 2: this release reads up to 1"},
-		},
-		"not a register": {another, []string{"attribute Version is", "another program wrote it"}},
+		"not JSON":        {"<xml/>", nil, `cannot parse "<xml/>"`},
+		"other JSON":      {`{"owner":"me"}`, nil, `cannot parse "{\"owner\":\"me\"}"`},
+		"empty":           {"", nil, `cannot parse ""`},
+		"a later release": {`{"format":2,"new":true}`, nil, "root register of version 2: this release reads up to 1"},
+		"not a register":  {"{}", fake.Item{"Version": {"S": "seven"}}, "another program wrote it"},
+		"damaged":         {"{}", fake.Item{"Checksum": {"S": "00000000"}}, "coordd arbiter recover"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			at, table := emptyTable(t)
-			table.Put(c.item)
+			at, table := emptyTable(t, quickSettings...)
+			editRoot(t, at, func([]byte) []byte { return []byte(c.data) })
+			item, keys := rootOf(table), table.Keys()
+			maps.Copy(item, c.attributes)
+			table.Put(item)
 			m, addr := startWithArbiter(t, at)
 			m.waitOutput("cannot use the arbiter", 20*time.Second)
-			wantNotServing(t, addr, append(c.wantText, "use a different"))
-			if got := rootOf(table); !reflect.DeepEqual(got, c.item) || len(clusterKeys(table)) != 1 {
-				t.Errorf("got %v and keys %q, want only the unchanged %v", got, clusterKeys(table), c.item)
+			wantNotServing(t, addr, []string{c.want})
+			if got := rootOf(table); !reflect.DeepEqual(got, item) || !slices.Equal(table.Keys(), keys) {
+				t.Errorf("got %v and keys %q, want the unchanged %v and %q", got, table.Keys(), item, keys)
 			}
 			m.signal(syscall.SIGTERM)
 			if got := m.wait(10 * time.Second); got != 0 {
@@ -98,24 +94,26 @@ func wantNotServing(t *testing.T, addr string, wantText []string) {
 func TestForeignRootRegisterStopsServing(t *testing.T) {
 	integration(t, light)
 	data := []string{"--data-dir", filepath.Join(t.TempDir(), "n1")}
-	at, table := emptyTable(t)
+	at, table := emptyTable(t, quickSettings...)
 	m, addr := startWithArbiter(t, at, data...)
 	eventually(t, 20*time.Second, "leases are granted", func() bool { _, ok := clusterStatus(t, addr); return ok })
 
-	foreign := maps.Clone(rootOf(table))
-	root, err := authority.DecodeRoot([]byte(foreign["Value"]["S"]))
-	if err != nil {
-		t.Fatal(err)
-	}
-	own := root.Cluster
-	root.Cluster[0]++
-	root.Epoch += 5
-	foreign["Value"], foreign["Version"] = fake.Value{"S": string(root.Encode())}, fake.Value{"N": "1000"}
-	table.Put(withChecksum(foreign))
-	wantText := []string{
-		"DynamoDB table registers in local", "does not belong to this cluster", "it has cluster ID " +
-			root.Cluster.String(), "this node has " + own.String(), "check the cluster name and arbiter table",
-	}
+	var wantText []string
+	editRoot(t, at, func(data []byte) []byte {
+		root, err := authority.DecodeRoot(data)
+		if err != nil {
+			t.Fatal(err)
+		}
+		own := root.Cluster
+		root.Cluster[0]++
+		root.Epoch += 5
+		wantText = []string{
+			"DynamoDB table registers in us-east-1", "does not belong to this cluster", "it has cluster ID " +
+				root.Cluster.String(), "this node has " + own.String(), "check --arbiter and --arbiter-id",
+		}
+		return root.Encode()
+	})
+	foreign := rootOf(table)
 	m.waitOutput(wantText[2], 20*time.Second)
 	eventually(t, 20*time.Second, "nothing is granted", func() bool { _, ok := clusterStatus(t, addr); return !ok })
 	wantNotServing(t, addr, wantText)
@@ -130,69 +128,4 @@ func TestForeignRootRegisterStopsServing(t *testing.T) {
 	if got := rootOf(table); !reflect.DeepEqual(got, foreign) {
 		t.Errorf("got %v, want the unchanged %v", got, foreign)
 	}
-	if keys := clusterKeys(table); slices.ContainsFunc(keys, func(k string) bool {
-		return strings.Contains(k, root.Cluster.String())
-	}) {
-		t.Errorf("got the keys %q, want none of the other cluster's", keys)
-	}
-}
-
-func TestArbiterRecover(t *testing.T) {
-	integration(t, light)
-	at, table := emptyTable(t)
-	run := func(code int, text string, args ...string) {
-		t.Helper()
-		got := command(t, append([]string{"arbiter", "recover", "--endpoint", at.endpoint, "--max-ttl", "1s"},
-			args...)...)
-		if got.code != code || !strings.Contains(got.stdout+got.stderr, text) {
-			t.Fatalf("%q: got %+v, want code %d and %q", args, got, code, text)
-		}
-	}
-	known := []string{
-		"--last-epoch", "7", "--members", "n1", "--shards", "2", "--authority-lease", "1s", "--min-grace-period", "1s",
-	}
-	run(cli.ExitUsage, "--last-epoch", "--yes")
-	run(cli.ExitUsage, "canceled", known...)
-	run(cli.ExitUsage, "creates two clusters", known...)
-	run(cli.ExitUsage, "shards", append(known, "--shards", "0", "--yes")...)
-	run(0, "1031", append(known, "--check")...)
-	if keys := clusterKeys(table); len(keys) > 0 {
-		t.Fatalf("got items %q, want none yet", keys)
-	}
-	run(0, "1031", append(known, "--yes")...)
-
-	run(cli.ExitUsage, `only ["coordd"]`, append(known, "--name", "warned", "--yes")...)
-	allow := []string{"arbiter", "init", "--endpoint", at.endpoint, "--allow-cluster", "warned,long"}
-	if got := command(t, allow...); got.code != 0 {
-		t.Fatalf("got %+v, want two more names", got)
-	}
-	run(0, "creates two clusters", "--name", "warned", "--last-epoch", "7", "--members", "n1", "--shards", "2", "--yes")
-	run(0, "(--max-ttl plus clock drift;", "--check")
-	run(0, "1031", append(known, "--name", "long", "--max-ttl", "5m", "--yes")...)
-	run(0, "5m3s without new leases (the TTL ceiling is 5m0s", "--name", "long", "--check")
-
-	damaged := maps.Clone(rootOf(table))
-	damaged["Value"] = fake.Value{"S": strings.ReplaceAll(damaged["Value"]["S"], "1031", "1030")}
-	table.Put(damaged)
-	m, addr := startWithArbiter(t, at)
-	m.waitOutput("checksum; run coordd arbiter recover", 20*time.Second)
-	run(0, "2055", "--yes", "-o", "json")
-	eventually(t, time.Minute, "leases are granted in a later epoch", func() bool {
-		view, ok := clusterStatus(t, addr)
-		return ok && view.Authority.Epoch > 2055
-	})
-
-	standby := launch(t, "run", "job", "--addr", addr, "--elect", "--checkpoint-dir", t.TempDir(),
-		"--restore-wait", "1s", "--", "echo", "restored")
-	standby.waitOutput("has paused restores until coordd runs resume; campaigning again", time.Minute)
-	for _, text := range []string{"resumed runs and restores", "nothing to resume"} {
-		if got := command(t, "runs", "resume", "--addr", addr); got.code != 0 || !strings.Contains(got.stdout, text) {
-			t.Fatalf("got %+v, want %q", got, text)
-		}
-	}
-	standby.waitOutput("restored\n", time.Minute)
-}
-
-func clusterKeys(table *fake.Table) []string {
-	return slices.DeleteFunc(table.Keys(), func(key string) bool { return key == arbiter.InitKey })
 }

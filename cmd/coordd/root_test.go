@@ -120,7 +120,7 @@ func TestUsageErrors(t *testing.T) {
 			name: "unexpected argument", args: "version now",
 			want: []string{`unexpected arguments ["now"]; usage: coordd version`},
 		},
-		{name: "init of the default table", args: "arbiter init --arbiter dynamodb", want: []string{"or --table"}},
+		{name: "init of the default table", args: "arbiter init --arbiter dynamodb://t", want: []string{"or --table"}},
 		{
 			name: "argument with a secret", args: "arbiter init password=x",
 			want: []string{"unexpected arguments; usage: coordd arbiter init"},
@@ -186,81 +186,46 @@ func TestUsageErrors(t *testing.T) {
 		},
 		{
 			name: "serve in memory without an arbiter", args: "serve --name n1 --memory",
-			want: []string{"--memory requires --arbiter dynamodb", "use --data-dir"},
+			want: []string{"--memory requires --arbiter dynamodb://t", "use --data-dir"},
 		},
 		{
-			name: "serve in memory and on disk", args: "serve --name n1 --memory --data-dir d --arbiter dynamodb",
+			name: "serve in memory and on disk", args: "serve --name n1 --memory --data-dir d --arbiter dynamodb://t",
 			want: []string{"--memory and --data-dir are mutually exclusive"},
 		},
 		{
-			name: "serve with bootstrap and an arbiter", args: "serve --name n1 --bootstrap --arbiter dynamodb",
+			name: "serve with bootstrap and an arbiter", args: "serve --name n1 --bootstrap --arbiter dynamodb://t",
 			want: []string{"--bootstrap and --arbiter are mutually exclusive", "remove --bootstrap"},
 		},
 		{
 			name: "serve with a first epoch and an arbiter",
-			args: "serve --name n1 --first-epoch 7 --arbiter dynamodb",
+			args: "serve --name n1 --first-epoch 7 --arbiter dynamodb://t",
 			want: []string{"--first-epoch and --arbiter are mutually exclusive", "coordd arbiter adopt"},
 		},
 		{
-			name: "serve with a table and no arbiter",
-			args: "serve --name n1 --data-dir d --arbiter-table leases --arbiter-region x", want: []string{
-				"--arbiter-table, --arbiter-region set without --arbiter; add --arbiter dynamodb or --arbiter none",
-			},
+			name: "serve with an ID and no arbiter", args: "serve --name n1 --data-dir d",
+			env:  [2]string{"COORDD_ARBITER_ID", "any"},
+			want: []string{`--arbiter-id is set without --arbiter`, `is from COORDD_ARBITER_ID`},
 		},
 		{
-			name: "serve with a table in the environment and no arbiter",
-			env:  [2]string{"COORDD_ARBITER_TABLE", "leases"}, args: "serve --name n1 --data-dir d",
-			want: []string{"(--arbiter-table is from COORDD_ARBITER_TABLE)"},
+			name: "serve with an arbiter and no ID", args: "serve --name n1 --arbiter dynamodb://coordd?region=r",
+			want: []string{`--arbiter-id (or COORDD_ARBITER_ID) is required`, `coordd arbiter init`},
 		},
 		{
-			name: "serve with an unknown arbiter", args: "serve --arbiter etcd",
-			want: []string{`invalid --arbiter: want none or dynamodb or a URL`},
-		},
-		{
-			name: "serve with an arbiter in memory", args: "serve --arbiter memory",
-			want: []string{"want none or dynamodb"},
+			name: "serve with an arbiter in memory", args: "serve --name n1 --arbiter memory",
+			want: []string{`want dynamodb://TABLE`},
 		},
 		{
 			name: "serve with a bad endpoint",
-			args: "serve --name n1 --arbiter dynamodb --arbiter-region local --arbiter-endpoint nowhere",
-			want: []string{"invalid arbiter configuration", "want a URL"},
-		},
-		{
-			name: "serve with a bad cluster name",
-			args: "serve --name n1 --arbiter dynamodb --arbiter-region local --arbiter-name a/b",
-			want: []string{`invalid --arbiter-name "a/b": want 1 to 63 letters`},
-		},
-		{
-			name: "serve with a short authority lease", args: "serve --name n1 --data-dir d --authority-lease 10ms",
-			want: []string{`invalid --authority-lease "10ms": want 1s to 1m0s`},
-		},
-		{
-			name: "serve without an authority lease", args: "serve --name n1 --data-dir d --authority-lease 0s",
-			want: []string{"invalid --authority-lease 0: want more than 0"},
-		},
-		{
-			name: "serve without shards", args: "serve --name n1 --data-dir d --shards 0",
-			want: []string{"invalid --shards 0: want more than 0"},
-		},
-		{
-			name: "serve with too many shards", args: "serve --name n1 --data-dir d --shards 4097",
-			want: []string{`invalid --shards "4097": want 1 to 4096`},
-		},
-		{
-			name: "serve with small shards", args: "serve --name n1 --data-dir d --shard-bytes 10",
-			want: []string{`invalid --shard-bytes "10": want 1024 to`},
-		},
-		{
-			name: "serve with a long grace period", args: "serve --name n1 --data-dir d --min-grace-period 10m",
-			want: []string{`invalid --min-grace-period "10m0s": want 1s to 5m0s`},
+			args: "serve --name n1 --arbiter dynamodb://coordd?region=r&endpoint=nowhere",
+			want: []string{`invalid endpoint`, `want a URL`},
 		},
 		{
 			name: "serve with a short rebootstrap delay", args: "serve --name n1 --data-dir d --rebootstrap-after 1ms",
 			want: []string{`invalid --rebootstrap-after "1ms": want 1s to 1h`},
 		},
 		{
-			name: "dev in a real cluster", args: "dev --arbiter dynamodb --arbiter-name billing",
-			want: []string{`invalid --arbiter-name "billing": it must start with dev-`},
+			name: "dev in a real cluster", args: "dev --arbiter dynamodb://coordd",
+			want: []string{`want memory or none`},
 		},
 		{
 			name: "failover without a target", args: "failover --data-dir d",
@@ -277,22 +242,6 @@ func TestUsageErrors(t *testing.T) {
 		{
 			name: "takeover without force", args: "takeover --data-dir d",
 			want: []string{"--force is required", "coordd arbiter show"},
-		},
-		{
-			name: "adopt with too many shards", args: "arbiter adopt --data-dir d --shards 5000",
-			want: []string{"invalid --shards 5000: want 1 to 4096"},
-		},
-		{
-			name: "adopt with small shards", args: "arbiter adopt --data-dir d --shard-bytes 1",
-			want: []string{"invalid --shard-bytes 1: want 1024 to"},
-		},
-		{
-			name: "adopt with a long lease", args: "arbiter adopt --data-dir d --authority-lease 1h",
-			want: []string{"invalid --authority-lease 1h0m0s: want 1s to 1m0s"},
-		},
-		{
-			name: "check with a short lease", args: "arbiter check --authority-lease 10ms",
-			want: []string{"invalid --authority-lease 10ms: want 1s to 1m0s"},
 		},
 		{
 			name: "renew with a TTL out of range",

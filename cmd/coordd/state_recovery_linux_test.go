@@ -33,7 +33,7 @@ const nightly = "nightly"
 // startThreeNodes starts n1 and n2 in the east and n3 in the west.
 func startThreeNodes(t *testing.T) *twoSites {
 	t.Helper()
-	at, _ := emptyTable(t)
+	at, _ := emptyTable(t, quickSettings...)
 	q := newTwoSites(t, at)
 	q.raceDetector = true
 	q.nodes, q.members = q.nodes[:3], q.members[:3]
@@ -382,7 +382,7 @@ func (q *twoSites) countRun(node, code int, stdout, warning string, flags ...str
 
 // The site that was down has intact disks, but must not serve its older copy.
 func testJobSavesAtOneSiteWithDisks(t *testing.T) {
-	at, _ := emptyTable(t)
+	at, _ := emptyTable(t, quickSettings...)
 	q := newTwoSites(t, at)
 	q.dataDir = t.TempDir()
 	q.startAll().ready(0, 1, 2, 3)
@@ -410,7 +410,7 @@ func testJobSavesAtOneSiteWithDisks(t *testing.T) {
 // A job keeps saving while one site is down. Once the other site has lost its memory too, the job
 // starts only with --restore any.
 func testJobSavesAtOneSiteUntilStateIsLost(t *testing.T) {
-	at, _ := emptyTable(t)
+	at, _ := emptyTable(t, quickSettings...)
 	q := newTwoSites(t, at)
 	q.start(0, 1, 2, 3)
 	q.waitHealthy("bootstrap")

@@ -27,7 +27,7 @@ func (q *twoSites) wantChanges(want ...authority.Reason) {
 // Neither site has a quorum. Nothing is granted until one reaches the arbiter and takes over. After
 // healing, the original Raft group resumes.
 func testSiteSplitFailsOverAndBack(t *testing.T) {
-	at := arbiterTable(t)
+	at := arbiterTable(t, quickSettings...)
 	q := newTwoSites(t, at)
 	q.rebootstrapAfter = time.Minute // never, in this test
 	q.startAll()
@@ -76,7 +76,7 @@ func testSiteSplitFailsOverAndBack(t *testing.T) {
 // Both sites serve until an operator makes one form a new Raft group. The other then stops serving
 // although it reaches the arbiter, and joins the group after healing.
 func testLongSiteSplitNeedsForce(t *testing.T) {
-	at := arbiterTable(t)
+	at := arbiterTable(t, quickSettings...)
 	q := newTwoSites(t, at)
 	q.raceDetector = true
 	q.electionTimeout = 2 * testElection // a group of two loses its leader whenever either is slow
@@ -119,7 +119,7 @@ func testLongSiteSplitNeedsForce(t *testing.T) {
 
 // Three of four nodes lose their state. When they return, the cluster must rebootstrap.
 func testLeasesSurviveLossOfMajority(t *testing.T) {
-	at := arbiterTable(t)
+	at := arbiterTable(t, quickSettings...)
 	q := newTwoSites(t, at).startAll()
 	b := startFencedWorkload(q)
 	b.waitGrants("the cluster serves")
@@ -143,7 +143,7 @@ func testLeasesSurviveLossOfMajority(t *testing.T) {
 }
 
 func testLeasesSurviveLossOfAllNodes(t *testing.T) {
-	at := arbiterTable(t)
+	at := arbiterTable(t, quickSettings...)
 	q := newTwoSites(t, at).startAll()
 	b := startFencedWorkload(q)
 	b.waitGrants("the cluster serves")
@@ -161,7 +161,7 @@ func testLeasesSurviveLossOfAllNodes(t *testing.T) {
 }
 
 func testLeaderServesDuringArbiterOutage(t *testing.T) {
-	at := arbiterTable(t)
+	at := arbiterTable(t, quickSettings...)
 	q := newTwoSites(t, at)
 	q.electionTimeout = time.Second // avoid elections, which interrupt grants
 	q.startAll()
@@ -204,7 +204,7 @@ func testLeaderServesDuringArbiterOutage(t *testing.T) {
 // One leader is killed. The next is suspended beyond its window and must not act as leader when it
 // resumes.
 func testLeaderLossNeedsNoTakeover(t *testing.T) {
-	at := arbiterTable(t)
+	at := arbiterTable(t, quickSettings...)
 	q := newTwoSites(t, at).startAll()
 	b := startFencedWorkload(q)
 	b.waitGrants("the cluster serves")

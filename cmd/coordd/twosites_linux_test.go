@@ -19,12 +19,10 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// Timing of the test clusters that have an arbiter.
+// Timing of the members that use quickSettings.
 const (
-	testAuthorityLease = 2 * time.Second
-	testGracePeriod    = 3 * time.Second
-	testRebootstrap    = 3 * time.Second
-	testElection       = 300 * time.Millisecond
+	testRebootstrap = 3 * time.Second
+	testElection    = 300 * time.Millisecond
 	// changeTimeout limits the wait for any state change, with room for a loaded machine.
 	changeTimeout = 40 * time.Second
 )
@@ -157,7 +155,7 @@ func (q *twoSites) args(i int) []string {
 		"--admin-socket", q.socket(i),
 	}
 	if args = append(args, q.stores...); q.stores == nil {
-		args = append(args, "--arbiter", "dynamodb", "--arbiter-endpoint", q.arbiter[i])
+		args = q.at.via(q.arbiter[i]).flags(args...)
 	}
 	if q.dataDir != "" {
 		args = append(args, "--data-dir", filepath.Join(q.dataDir, q.nodes[i]))
@@ -165,8 +163,7 @@ func (q *twoSites) args(i int) []string {
 	if q.settings != nil {
 		return append(args, q.settings(i)...)
 	}
-	return append(args, "--shards", "8",
-		"--authority-lease", testAuthorityLease.String(), "--min-grace-period", testGracePeriod.String(),
+	return append(args,
 		"--rebootstrap-after", q.rebootstrapAfter.String(), "--election-timeout", q.electionTimeout.String())
 }
 

@@ -23,7 +23,9 @@ import (
 func TestRollingUpgrade(t *testing.T) {
 	tier.Require(t, tier.Soak)
 	old, current := buildBaseline(t), binary(t)
-	d := newDeployment(t, arbiterTable(t))
+	at := localTable(t)
+	at.id = initArbiter(t, old, "--arbiter", at.url())
+	d := newDeployment(t, at)
 	d.binaries = map[int]string{0: old, 1: old, 2: old, 3: old}
 	d.startAll().ready(0, 1, 2, 3)
 
@@ -108,12 +110,6 @@ func buildBaseline(t *testing.T) string {
 		t.Fatalf("build the baseline: %v\n%s", err, out)
 	}
 	return filepath.Join(dir, "coordd")
-}
-
-func commandOf(t *testing.T, path string, args ...string) *exec.Cmd {
-	cmd := exec.Command(path, args...)
-	cmd.Env = environ(t)
-	return cmd
 }
 
 func maxLevelOf(t *testing.T, path string) uint32 {

@@ -5,26 +5,22 @@ import (
 	"errors"
 	"io"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
-	"github.com/spf13/cobra"
-
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/check"
-	"github.com/coordd/coordd/arbiter/replicated"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/protocol/authority"
-	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/leases"
 	leasetable "github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 
-// testArbiter is an arbiter that holds a cluster named billing.
+// testArbiter is an arbiter that holds a cluster.
 type testArbiter struct {
 	t       *testing.T
 	store   *arbiter.Memory
@@ -103,7 +99,7 @@ func TestArbiterShowOutput(t *testing.T) {
 		all  bool
 		code int
 	}{
-		{name: "absent", code: cli.ExitMissed, fill: func(*testArbiter) {}},
+		{name: "absent", code: cli.ExitUnavailable, fill: func(*testArbiter) {}},
 		{name: "grace", fill: func(r *testArbiter) { r.root(nil) }},
 		{name: "fallback", fill: func(r *testArbiter) {
 			r.root(nil)
@@ -141,7 +137,7 @@ func TestArbiterShowOutput(t *testing.T) {
 		r := newRegisters(t)
 		c.fill(r)
 		compare(t, filepath.Join("testdata", "arbiter", c.name), c.code, func(w io.Writer, out cli.Output) error {
-			view, err := inspect(t.Context(), r.store, "billing", c.all)
+			view, err := inspect(t.Context(), r.store, c.all)
 			if err != nil {
 				return err
 			}
@@ -156,7 +152,7 @@ func TestArbiterShowUnreachable(t *testing.T) {
 	for _, after := range []int64{0, 2} {
 		store := &failingStore{Store: r.store}
 		store.left.Store(after)
-		_, err := inspect(t.Context(), store, "billing", false)
+		_, err := inspect(t.Context(), store, false)
 		if got := cli.ExitCode(err); got != cli.ExitUnavailable || !strings.Contains(err.Error(), "no route") {
 			t.Errorf("got code %d (%v), want %d", got, err, cli.ExitUnavailable)
 		}
@@ -199,151 +195,13 @@ func TestArbiterCheckOutput(t *testing.T) {
 	}
 }
 
-func TestArbiterCheckReportsDeletedRoot(t *testing.T) {
-	r := newRegisters(t)
-	r.root(nil)
-	if err := arbiter.MarkUsed(t.Context(), r.store, "billing"); err != nil {
-		t.Fatal(err)
-	}
-	r.store.Delete(authority.RootKey)
-	stores := []replicated.Replica{{Store: checkedMemory{r.store}, Name: "table", Plain: true}}
-	for cluster, want := range map[string]check.Finding{"billing": check.Fail("", ""), "other": check.Warn("", "")} {
-		view := checkStores(t.Context(), stores, check.Limits{}, cluster)
-		if last := view.Checks[len(view.Checks)-1]; last.Result != want.Severity ||
-			!strings.Contains(last.Detail, "billing/root is missing") {
-			t.Errorf("--name %s: got %+v, want the missing root as %s", cluster, last, want.Severity)
+func TestArbiterCheckReportsDeletedRegisters(t *testing.T) {
+	for _, key := range []string{authority.RootKey, authority.ShardKey(1)} {
+		store := setup.Memory(setup.Settings{})
+		store.Delete(key)
+		if got := checkRegisters(t.Context(), store); got.Severity != check.Failed ||
+			!strings.Contains(got.Detail, key+" is missing") {
+			t.Errorf("got %+v, want a failure for %s", got, key)
 		}
-	}
-}
-
-type checkedMemory struct{ *arbiter.Memory }
-
-func (checkedMemory) Settings(context.Context) []check.Finding { return nil }
-
-// The baseline's init wrote no InitKey.
-func TestOnlyAnOperatorInitializesAnExistingSet(t *testing.T) {
-	var stores []replicated.Replica
-	for _, name := range []string{"a", "b", "c"} {
-		stores = append(stores, replicated.Replica{Store: arbiter.NewMemory(), Name: name})
-	}
-	if err := replicated.Init(t.Context(), stores, replicated.Options{}); err != nil {
-		t.Fatal(err)
-	}
-	for _, r := range stores {
-		r.Store.(*arbiter.Memory).Delete(arbiter.InitKey)
-	}
-	set := replicated.New(stores, nil)
-	defer set.Close()
-	root := arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte("{}")}
-	if err := set.CompareAndSwap(t.Context(), authority.RootKey, 0, root); err != nil {
-		t.Fatal(err)
-	}
-	set.Wait()
-	o := initOptions{cmd: &cobra.Command{}, findMember: func(context.Context) (*LocalMember, error) { return nil, nil }}
-	o.cmd.SetErr(io.Discard)
-	for _, want := range []error{arbiter.ErrNotInitialized, arbiter.ErrNameUnknown, nil} {
-		if o.yes = errors.Is(want, arbiter.ErrNameUnknown); want == nil {
-			o.allow = []string{"other", "new"}
-		}
-		err := o.initSet(t.Context(), stores, replicated.Options{Confirm: func(replicated.Plan) error { return nil }})
-		if got := arbiter.CheckBootstrap(t.Context(), set, "new"); err != nil || !errors.Is(got, want) {
-			t.Errorf("--yes=%v: init returned %v, and a bootstrap %v; want %v", o.yes, err, got, want)
-		}
-	}
-	if err := arbiter.CheckBootstrap(t.Context(), set, "old"); !errors.Is(err, arbiter.ErrNameUsed) {
-		t.Errorf("got %v, want %v", err, arbiter.ErrNameUsed)
-	}
-}
-
-func TestMemberWithItsRootHasLostNothing(t *testing.T) {
-	r := newRegisters(t)
-	r.root(nil)
-	stores := []replicated.Replica{{Store: r.store, Name: "table", Plain: true}}
-	for id, want := range map[leases.ID]bool{r.cluster: false, {9}: true} {
-		m := LocalMember{Cluster: id, ArbiterName: "billing"}
-		if got := m.lostCluster(t.Context(), stores); got != want {
-			t.Errorf("cluster %v: got %v, want %v", id, got, want)
-		}
-	}
-}
-
-func TestArbiterCheckWarnsOfANameThatCannotStart(t *testing.T) {
-	s := arbiter.NewMemory()
-	_, err := arbiter.Initialize(t.Context(), s)
-	if err := errors.Join(err, arbiter.ClaimBootstrap(t.Context(), s, "billing")); err != nil {
-		t.Fatal(err)
-	}
-	stores := []replicated.Replica{{Store: checkedMemory{s}, Name: "table", Plain: true}}
-	for cluster, want := range map[string]bool{"billing": false, "biling": true} {
-		checks := checkStores(t.Context(), stores, check.Limits{}, cluster).Checks
-		if got := slices.ContainsFunc(checks, func(f findingView) bool { return f.Name == "name" }); got != want {
-			t.Errorf("%s: got %+v, want a warning: %v", cluster, checks, want)
-		}
-	}
-}
-
-type unlistable struct{ *arbiter.Memory }
-
-func (unlistable) Keys(context.Context) ([]string, error) { return nil, errors.New("denied") }
-
-func TestInitAllowsNoOtherNameInATableThatHasACluster(t *testing.T) {
-	for name, c := range map[string]struct {
-		keys, allow []string
-		unlistable  bool
-		want        error // for a new name
-	}{
-		"backup":               {keys: []string{"billing/backup"}, want: arbiter.ErrNameUnknown},
-		"drill":                {keys: []string{"drill-1/root", "drill-1/temporary"}},
-		"unlistable":           {unlistable: true, want: arbiter.ErrNotInitialized},
-		"unlistable but named": {unlistable: true, allow: []string{"billing"}, want: arbiter.ErrNameUnknown},
-	} {
-		r := newRegisters(t)
-		for _, key := range c.keys {
-			r.write(key, []byte("{}"))
-		}
-		stores := []replicated.Replica{{Store: r.store, Name: "table", Plain: true}}
-		if c.unlistable {
-			stores[0].Store = unlistable{r.store}
-		}
-		table := replicated.New(stores, nil)
-		defer table.Close()
-		o := initOptions{cmd: &cobra.Command{}, allow: c.allow}
-		o.findMember = func(context.Context) (*LocalMember, error) { return nil, nil }
-		o.cmd.SetErr(io.Discard)
-		opts := replicated.Options{Confirm: func(replicated.Plan) error { return nil }}
-		err := o.initialize(t.Context(), table, stores, opts)
-		if got := arbiter.CheckBootstrap(t.Context(), table, "biling"); !errors.Is(got, c.want) {
-			t.Errorf("%s: init returned %v, and a bootstrap %v; want %v", name, err, got, c.want)
-		}
-	}
-}
-
-func TestRecoveryUnderAnotherNameDoesNotSplitACluster(t *testing.T) {
-	r := newRegisters(t)
-	r.root(nil)
-	reg, _ := r.store.Load(t.Context(), authority.RootKey)
-	r.write("billing/backup", reg.Data)
-	r.store.Delete(authority.RootKey)
-	known, err := authority.DecodeRoot(reg.Data)
-	_, allowErr := arbiter.AllowCluster(t.Context(), r.store, "billing")
-	if err := errors.Join(err, allowErr); err != nil {
-		t.Fatal(err)
-	}
-	cmd, asked := &cobra.Command{}, errors.New("asked")
-	cmd.SetContext(t.Context())
-	cmd.SetOut(io.Discard)
-	for id, isRefused := range map[leases.ID]bool{known.Cluster: true, {}: true, leases.NewID(): false} {
-		known.Cluster = id
-		recovery := registers.Recovery{Store: r.store, Name: "biling", Known: known}
-		err := new(recoverOptions).apply(cmd, recovery, func(*cobra.Command) error { return asked })
-		if errors.Is(err, asked) == isRefused || strings.Contains(err.Error(), `"billing"`) != isRefused {
-			t.Errorf("ID %v: got %v, want a refusal with the right name: %v", id, err, isRefused)
-		}
-	}
-	r.write("biling/backup", reg.Data)
-	recovery := registers.Recovery{Store: r.store, Name: "biling"}
-	err = new(recoverOptions).apply(cmd, recovery, func(*cobra.Command) error { return asked })
-	if !strings.Contains(err.Error(), "has two names") {
-		t.Errorf("with the ID under both names: got %v, want a refusal with a remedy", err)
 	}
 }
