@@ -85,7 +85,7 @@ func decode(key string, i item) (arbiter.Register, error) {
 
 func invalidAttribute(i item, attribute, want string) error {
 	return errs.Errorf(arbiter.ErrNotRegister,
-		"item is %v: attribute %s is %s, want %s; another program wrote it, so use a different table or cluster name",
+		"item is %v: attribute %s is %s, want %s; another program wrote it, so use a different table",
 		arbiter.ErrNotRegister, attribute, describe(i[attribute]), want)
 }
 

@@ -57,7 +57,7 @@ func openLocal(t *testing.T, faults *network, table string) *Store {
 func createLocal(t *testing.T, faults *network) *Store {
 	t.Helper()
 	s := openLocal(t, faults, "registers-"+rand.Text())
-	if _, err := s.CreateTable(t.Context(), true); err != nil {
+	if err := s.Create(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	return s

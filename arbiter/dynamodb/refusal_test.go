@@ -39,9 +39,9 @@ func TestCreateWaitsUntilTheTableIsKnown(t *testing.T) {
 	next := backups(n, nil)
 	n.handle(func(l call) (*http.Response, error) {
 		switch {
-		case l.op == "DescribeTable" && l.n%2 == 0:
+		case l.op == "DescribeTable" && l.n <= 2, l.op == "GetItem" && l.n == 2:
 			return l.exception(400, "ResourceNotFoundException")
-		case l.op == "DescribeContinuousBackups" && l.n == 1:
+		case l.op == "UpdateContinuousBackups" && l.n == 1:
 			return l.exception(400, "TableNotFoundException")
 		}
 		return next(l)

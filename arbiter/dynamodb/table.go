@@ -1,6 +1,7 @@
 package dynamodb
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -54,7 +55,12 @@ func (s *Store) Create(ctx context.Context) error {
 		})
 		return err
 	}
-	if err := read(ctx); !notReady(err) {
+	if err := read(ctx); hasCode(err, "ValidationException") { // DynamoDB does not say which key the table has
+		if t, _ := s.describe(ctx); t != nil {
+			return cmp.Or(validateKey(t), err)
+		}
+		return err
+	} else if !notReady(err) {
 		return err
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, tableTimeout, fmt.Errorf("not ready after %v", tableTimeout))

@@ -28,22 +28,11 @@ func findingFor(t *testing.T, all []check.Finding, name string) check.Finding {
 	return all[i]
 }
 
-func TestCreateTableIsIdempotent(t *testing.T) {
+func TestCreateIsIdempotent(t *testing.T) {
 	s := openLocal(t, nil, "registers-"+rand.Text())
-	for run, want := range []string{"created", "already exists", "already exists"} {
-		done, err := s.CreateTable(t.Context(), true)
-		if err != nil {
+	for run := range 3 {
+		if err := s.Create(t.Context()); err != nil {
 			t.Fatal(err)
-		}
-		if f := findingFor(t, done, findingTable); f.Detail != want || f.Severity != check.OK {
-			t.Errorf("run %d: got %v, want %q", run, f, want)
-		}
-		if f := findingFor(t, done, findingProtection); f.Severity != check.OK {
-			t.Errorf("run %d: got %v", run, f)
-		}
-		if f := findingFor(t, done, findingRecovery); f.Severity != check.Warning ||
-			!strings.Contains(f.Detail, "emulator") {
-			t.Errorf("run %d: got %v, want the step skipped", run, f)
 		}
 		if err := s.CompareAndSwap(t.Context(), "k", arbiter.Version(run), write("x")); err != nil {
 			t.Errorf("run %d: %v", run, err)
@@ -60,58 +49,20 @@ func TestCreateTableIsIdempotent(t *testing.T) {
 	}
 }
 
-// An existing table may be a wiped one, and so may the table that a recovery creates.
-func TestOnlyCreateTableInitializesAndOnlyANewTable(t *testing.T) {
-	for _, exists := range []bool{false, true} {
-		s := openLocal(t, nil, "registers-"+rand.Text())
-		if exists {
-			if err := s.Create(t.Context()); err != nil {
-				t.Fatal(err)
-			}
+func TestCreateOnlyReadsAnExistingTable(t *testing.T) {
+	inBubble(t, func(l call) (*http.Response, error) {
+		if l.op != "GetItem" {
+			return l.exception(400, "AccessDeniedException")
 		}
-		if _, err := s.CreateTable(t.Context(), true); err != nil {
-			t.Fatal(err)
+		return l.respond(200, `{}`)
+	}, func(t *testing.T, s *Store, _ *network, _ clock.Clock) {
+		if err := s.Create(t.Context()); err != nil {
+			t.Error(err)
 		}
-		err := arbiter.CheckBootstrap(t.Context(), s, "coordd")
-		if errors.Is(err, arbiter.ErrNotInitialized) != exists {
-			t.Errorf("the table existed: %v; got %v", exists, err)
-		}
-	}
+	})
 }
 
-func TestCreateTableFailsOnUnsupportedOperation(t *testing.T) {
-	s := openLocal(t, nil, "registers-"+rand.Text())
-	done, err := s.CreateTable(t.Context(), false)
-	if err == nil {
-		t.Fatal("CreateTable succeeded without point-in-time recovery")
-	}
-	for _, want := range []string{"UnknownOperationException", "point-in-time recovery", "emulator", s.table} {
-		if !strings.Contains(err.Error(), want) {
-			t.Errorf("got %v, want it to contain %q", err, want)
-		}
-	}
-	if f := findingFor(t, done, findingTable); f.Detail != "created" {
-		t.Errorf("got %v, want the completed step reported", f)
-	}
-}
-
-func TestCreateTableProtectsExistingTable(t *testing.T) {
-	s := openLocal(t, nil, "registers-"+rand.Text())
-	createPlainTable(t, s, keyAttribute, types.ScalarAttributeTypeS)
-	done, err := s.CreateTable(t.Context(), true)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if f := findingFor(t, done, findingProtection); f.Detail != "enabled" {
-		t.Errorf("got %v", f)
-	}
-	d, err := s.describe(t.Context())
-	if err != nil || !aws.ToBool(d.DeletionProtectionEnabled) {
-		t.Errorf("deletion protection is off (error: %v)", err)
-	}
-}
-
-func TestCreateTableRejectsWrongKey(t *testing.T) {
+func TestCreateRejectsWrongKey(t *testing.T) {
 	for _, tt := range []struct {
 		name string
 		kind types.ScalarAttributeType
@@ -122,7 +73,7 @@ func TestCreateTableRejectsWrongKey(t *testing.T) {
 	} {
 		s := openLocal(t, nil, "registers-"+rand.Text())
 		createPlainTable(t, s, tt.name, tt.kind)
-		if _, err := s.CreateTable(t.Context(), true); err == nil || !strings.Contains(err.Error(), tt.want) {
+		if err := s.Create(t.Context()); err == nil || !strings.Contains(err.Error(), tt.want) {
 			t.Errorf("got %v, want it to contain %q", err, tt.want)
 		}
 		if f := findingFor(t, check.Run(t.Context(), s, check.Limits{}).Findings,
@@ -177,17 +128,13 @@ func backups(n *network, more func(call) (*http.Response, error)) func(call) (*h
 	}
 }
 
-func TestCreateTableEnablesRecovery(t *testing.T) {
+func TestCreateEnablesRecovery(t *testing.T) {
 	n := &network{}
 	s := openLocal(t, n, "registers-"+rand.Text())
 	n.handle(backups(n, nil))
-	for run, want := range []string{"enabled", "on"} {
-		done, err := s.CreateTable(t.Context(), false)
-		if err != nil {
+	for range 2 {
+		if err := s.Create(t.Context()); err != nil {
 			t.Fatal(err)
-		}
-		if f := findingFor(t, done, findingRecovery); f.Detail != want || f.Severity != check.OK {
-			t.Errorf("run %d: got %v, want %q", run, f, want)
 		}
 	}
 	if got := n.count("UpdateContinuousBackups"); got != 2 {
@@ -361,16 +308,18 @@ func TestCheckRatesGlobalTables(t *testing.T) {
 	}
 }
 
-func TestCreateTableStopsOnCancel(t *testing.T) {
+func TestCreateStopsOnCancel(t *testing.T) {
 	cause := errors.New("canceled by the test")
 	ctx, cancel := context.WithCancelCause(t.Context())
 	inBubble(t, func(l call) (*http.Response, error) {
-		if l.n == 30 {
+		if l.op == "GetItem" {
+			return l.exception(400, "ResourceNotFoundException")
+		} else if l.n == 30 {
 			cancel(cause)
 		}
 		return l.respond(200, `{"Table":{"TableStatus":"CREATING"}}`)
 	}, func(t *testing.T, s *Store, n *network, _ clock.Clock) {
-		if _, err := s.CreateTable(ctx, true); !errors.Is(err, cause) || n.count("DescribeTable") != 30 {
+		if err := s.Create(ctx); !errors.Is(err, cause) || n.count("DescribeTable") != 30 {
 			t.Errorf("got %v after %d polls, want %v", err, n.count("DescribeTable"), cause)
 		}
 	})

@@ -9,7 +9,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/arbiter/replicated"
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
@@ -98,13 +99,19 @@ func TestSlowTableOnlyDelaysTakeover(t *testing.T) {
 
 func testTakeover(t *testing.T, slow speed, fault func(c *nodetest.Cluster, site string)) {
 	table := &slowTable{table: fakedynamo.New("registers"), speed: normal}
-	operator := openFake(t, &network{do: table.serve}, Config{Clock: clock.NewRuntime()})
-	if _, err := arbiter.Initialize(t.Context(), operator); err != nil {
-		t.Fatal(err)
+	stores := func() []replicated.Replica {
+		s := openFake(t, &network{do: table.serve}, Config{Clock: clock.NewRuntime()})
+		return []replicated.Replica{{Store: s, Name: "table"}}
 	}
 	cfg := nodetest.TwoSites()
+	info, err := setup.Init(t.Context(), stores(), *cfg.Arbiter, replicated.Options{})
+	if err != nil {
+		t.Fatal(err)
+	}
 	cfg.Configure = func(c *node.Config) {
-		c.Arbiter = openFake(t, &network{do: table.serve}, Config{Clock: clock.NewRuntime()})
+		set := replicated.New(info.ID, stores(), nil)
+		t.Cleanup(set.Close)
+		c.Arbiter = set
 	}
 	c := nodetest.New(t, cfg)
 	lost, other := c.LeaderSite()

@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/dynamodb"
+	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
@@ -48,7 +49,7 @@ func createTable(t *testing.T) func() *dynamodb.Store {
 		t.Cleanup(func() { s.Close() })
 		return s
 	}
-	if _, err := open().CreateTable(t.Context(), true); err != nil {
+	if err := open().Create(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	return open
@@ -57,28 +58,35 @@ func createTable(t *testing.T) func() *dynamodb.Store {
 // cluster is a set of in-process nodes that share one arbiter.
 type cluster struct {
 	t       *testing.T
-	name    string
 	store   arbiter.Store // direct access, without faults
 	faults  []*faulty.Store
 	configs []node.Config
 	nodes   []*node.Node
 }
 
-func newCluster(t *testing.T, name string, size int, open func() *dynamodb.Store) *cluster {
-	c := &cluster{t: t, name: name, store: open(), nodes: make([]*node.Node, size)}
-	if _, err := arbiter.AllowCluster(t.Context(), c.store, name); err != nil {
+// newCluster initializes an arbiter under a prefix of the table. It does not start the nodes.
+func newCluster(t *testing.T, prefix string, size int, open func() *dynamodb.Store) *cluster {
+	stores := func() []replicated.Replica {
+		return []replicated.Replica{{Store: open(), Name: "table", Prefix: prefix}}
+	}
+	// Arbiter calls time out after a fifth of the authority lease, and a cold DynamoDB Local is slow.
+	info, err := setup.Init(t.Context(), stores(), setup.Settings{
+		Lease: 5 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: time.Second,
+	}, replicated.Options{})
+	if err != nil {
 		t.Fatal(err)
 	}
+	connect := func() arbiter.Store {
+		s := replicated.New(info.ID, stores(), nil)
+		t.Cleanup(s.Close)
+		return s
+	}
+	c := &cluster{t: t, store: connect(), nodes: make([]*node.Node, size)}
 	for i := range size {
-		c.faults = append(c.faults, faulty.New(open()))
+		c.faults = append(c.faults, faulty.New(connect()))
 		c.configs = append(c.configs, node.Config{
 			Name: fmt.Sprintf("n%d", i+1), InMemory: true, Listen: "127.0.0.1:0",
-			ElectionTimeout: 500 * time.Millisecond,
-			Arbiter:         c.faults[i], ArbiterName: name, RebootstrapAfter: 4 * time.Second,
-			// Arbiter calls time out after a fifth of the authority lease, and a cold DynamoDB Local is slow.
-			Authority: setup.Settings{
-				Lease: 5 * time.Second, Shards: leases.Shards{Count: 4, Bytes: 16 << 10}, MinGracePeriod: time.Second,
-			},
+			ElectionTimeout: 500 * time.Millisecond, Arbiter: c.faults[i], RebootstrapAfter: 4 * time.Second,
 		})
 	}
 	t.Cleanup(func() {

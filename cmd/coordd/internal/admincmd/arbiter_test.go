@@ -23,7 +23,7 @@ import (
 // testArbiter is an arbiter that holds a cluster.
 type testArbiter struct {
 	t       *testing.T
-	store   *arbiter.Memory
+	store   arbiter.Store
 	cluster leases.ID
 }
 
