@@ -84,15 +84,21 @@ func Init(ctx context.Context, stores []replicated.Replica, s Settings, o replic
 		return Info{}, err
 	}
 	p := root.Params
-	return Info{id, root.Cluster, root.Claimed(), Settings{p.Lease(), p.Shards, p.MinGrace()}}, cmp.Or(
-		unchanged("--authority-lease", s.Lease, p.Lease()),
-		unchanged("--min-grace-period", s.MinGracePeriod, p.MinGrace()),
-		unchanged("--shards", s.Shards.Count, p.Shards.Count),
-		unchanged("--shard-bytes", s.Shards.Bytes, p.Shards.Bytes))
+	found := Settings{p.Lease(), p.Shards, p.MinGrace()}
+	return Info{id, root.Cluster, root.Claimed(), found}, s.Match(found)
+}
+
+// Match returns a *leases.InvalidError if a setting differs from that of an existing arbiter. Zero matches any value.
+func (s Settings) Match(found Settings) error {
+	return cmp.Or(
+		unchanged("--authority-lease", s.Lease, found.Lease),
+		unchanged("--min-grace-period", s.MinGracePeriod, found.MinGracePeriod),
+		unchanged("--shards", s.Shards.Count, found.Shards.Count),
+		unchanged("--shard-bytes", s.Shards.Bytes, found.Shards.Bytes))
 }
 
 func unchanged[T time.Duration | uint32](flag string, wanted, found T) error {
-	if wanted != 0 && wanted != found {
+	if wanted != 0 && found != 0 && wanted != found {
 		return leases.Invalidf(flag, wanted, "%v, because the arbiter exists and its settings cannot change", found)
 	}
 	return nil

@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/drillcmd"
+	"github.com/coordd/coordd/cmd/coordd/internal/initcmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/leasecmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/runcmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/servecmd"
@@ -47,7 +48,7 @@ func newRoot() *cobra.Command {
 		runcmd.NewRun(), runcmd.NewCron(), runcmd.NewRuns(), leasecmd.NewLease(), leasecmd.NewFence(),
 		statecmd.NewCheckpoint(), statecmd.NewTopic())
 	cli.AddSection(root, "Cluster",
-		servecmd.NewDev(), servecmd.NewServe(), admincmd.NewStatus(), statecmd.NewEvents(),
+		servecmd.NewDev(), initcmd.NewInit(), servecmd.NewServe(), admincmd.NewStatus(), statecmd.NewEvents(),
 		admincmd.NewTransferLeadership(), admincmd.NewRemove(), admincmd.NewGossip(), admincmd.NewCert())
 	cli.AddSection(root, "Failover and recovery",
 		admincmd.NewArbiter(), admincmd.NewAuthority(), admincmd.NewFailover(),

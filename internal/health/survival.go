@@ -27,6 +27,16 @@ func DescribeSurvival(s *coorddv1.Survival) string {
 	return strings.Join(parts, "; ")
 }
 
+// PlannedSurvival returns what a cluster with an arbiter will survive once these members and stores are running.
+func PlannedSurvival(members []*coorddv1.Member, stores []*coorddv1.ArbiterHealth) *coorddv1.Survival {
+	a := &coorddv1.Authority{Arbiter: &coorddv1.ArbiterHealth{Reachable: true}}
+	v := view{ClusterStatus: &coorddv1.ClusterStatus{Authority: a}, stores: stores}
+	for _, m := range members {
+		v.members, a.TakeoverCandidates = append(v.members, member{Member: m}), append(a.TakeoverCandidates, m.Name)
+	}
+	return v.survival()
+}
+
 // outcome is the effect of a failure, from best to worst.
 type outcome int
 

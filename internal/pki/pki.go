@@ -85,23 +85,57 @@ func Client(dir, name string, lifetime time.Duration) (Files, error) {
 	return issue(dir, name, lifetime, false, nil)
 }
 
-func issue(dir, name string, lifetime time.Duration, member bool, hosts []string) (Files, error) {
+// Ensure is Member, or Client if there are no hosts. Unless renew is set, it keeps a certificate that has exactly
+// those hosts. It replaces a key without a certificate, which an interrupted call may leave.
+func Ensure(dir, name string, lifetime time.Duration, renew bool, hosts ...string) (Files, error) {
+	if err := Validate(name, hosts...); err != nil {
+		return Files{}, err
+	}
+	f := paths(dir, name)
+	if _, err := os.Lstat(f.Cert); errors.Is(err, os.ErrNotExist) {
+		_ = os.Remove(f.Key) // issue reports one that remains
+	}
+	old, err := tls.LoadX509KeyPair(f.Cert, f.Key)
+	if names, ips := splitHosts(hosts); err == nil && !renew && slices.Equal(old.Leaf.DNSNames, names) &&
+		slices.EqualFunc(old.Leaf.IPAddresses, ips, net.IP.Equal) {
+		f.Hosts, f.Expires = hosts, old.Leaf.NotAfter
+		return f, nil
+	}
+	return issue(dir, name, lifetime, len(hosts) > 0, hosts)
+}
+
+// Validate checks the name and the hosts of a certificate.
+func Validate(name string, hosts ...string) error {
 	if !validName.MatchString(name) || strings.EqualFold(name, "ca") {
-		return Files{}, errs.Errorf(leases.ErrInvalid,
+		return errs.Errorf(leases.ErrInvalid,
 			`invalid name %q: want 1 to 64 letters, digits or "_.@-", not "ca" and not starting with ".@-"`, name)
 	}
-	f, cert := paths(dir, name), template(name, lifetime)
 	for _, host := range hosts {
-		switch ip := net.ParseIP(host); {
-		case hostaddr.Wildcard(host) || ip == nil && !validHost.MatchString(host):
-			return Files{}, errs.Errorf(leases.ErrInvalid,
+		if hostaddr.Wildcard(host) || net.ParseIP(host) == nil && !validHost.MatchString(host) {
+			return errs.Errorf(leases.ErrInvalid,
 				"invalid host %q: want a DNS name or IP address without a port or wildcard", host)
-		case ip != nil:
-			cert.IPAddresses = append(cert.IPAddresses, ip)
-		default:
-			cert.DNSNames = append(cert.DNSNames, host)
 		}
 	}
+	return nil
+}
+
+func splitHosts(hosts []string) (names []string, ips []net.IP) {
+	for _, host := range hosts {
+		if ip := net.ParseIP(host); ip != nil {
+			ips = append(ips, ip)
+		} else {
+			names = append(names, host)
+		}
+	}
+	return names, ips
+}
+
+func issue(dir, name string, lifetime time.Duration, member bool, hosts []string) (Files, error) {
+	if err := Validate(name, hosts...); err != nil {
+		return Files{}, err
+	}
+	f, cert := paths(dir, name), template(name, lifetime)
+	cert.DNSNames, cert.IPAddresses = splitHosts(hosts)
 	ca, err := tls.LoadX509KeyPair(f.CA, paths(dir, "ca").Key)
 	switch {
 	case err != nil:

@@ -197,6 +197,16 @@ func readVersion(file string, old *version) (*version, error) {
 	if err != nil {
 		return nil, errors.Unwrap(err) // the caller names the file
 	}
+	return parseVersion(data, filepath.Dir(file), old)
+}
+
+// CheckPolicy validates the text of a policy file, whose relative paths start at dir.
+func CheckPolicy(text []byte, dir string) error {
+	_, err := parseVersion(text, dir, nil)
+	return err
+}
+
+func parseVersion(data []byte, dir string, old *version) (_ *version, err error) {
 	var f policyFile
 	decoder := yaml.NewDecoder(bytes.NewReader(data))
 	decoder.KnownFields(true)
@@ -215,7 +225,7 @@ func readVersion(file string, old *version) (*version, error) {
 	}
 	kinds := []string{certKind}
 	for n, c := range f.Issuers {
-		i, err := newIssuer(c, filepath.Dir(file))
+		i, err := newIssuer(c, dir)
 		switch {
 		case err != nil:
 			return nil, fmt.Errorf("issuer %d: %w", n+1, err)

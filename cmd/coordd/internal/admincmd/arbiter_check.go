@@ -54,15 +54,15 @@ that no root register or shard is lost. Run it on every member's machine.`,
 				return err
 			}
 			defer cli.CloseReplicas(replicas)
-			return printReport(cmd.OutOrStdout(), out, checkStores(cmd.Context(), replicas, store.ID))
+			return printReport(cmd.OutOrStdout(), out, CheckStores(cmd.Context(), replicas, store.ID))
 		},
 	}
 	store.Register(cmd.Flags())
 	return out.Register(cmd)
 }
 
-// checkStores checks all stores at once, and then their votes and registers. Each must be a check.Store.
-func checkStores(ctx context.Context, replicas []replicated.Replica, id string) ReportView {
+// CheckStores checks all stores at once, and then their votes and registers. Each must be a check.Store.
+func CheckStores(ctx context.Context, replicas []replicated.Replica, id string) ReportView {
 	limits := replicatedLimits
 	if len(replicas) == 1 {
 		limits = singleLimits

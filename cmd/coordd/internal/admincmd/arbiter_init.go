@@ -78,7 +78,7 @@ func initArbiter(
 	if err == nil {
 		info, err = setup.Init(ctx, stores, s, o)
 	}
-	return info, changeError(err)
+	return info, ChangeError(err)
 }
 
 // initView is the output of arbiter init.

@@ -115,7 +115,7 @@ func (o *recoverOptions) run(cmd *cobra.Command, files []string) error {
 	}
 	if err := o.apply(ctx, stderr, &r, stores); err != nil {
 		fmt.Fprintln(stderr, "The recovery is unfinished. Do not start the members yet.")
-		return changeError(err)
+		return ChangeError(err)
 	}
 	fmt.Fprintln(stderr, "Done. Start the members, and then run coordd runs resume.")
 	return nil

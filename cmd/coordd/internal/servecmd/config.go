@@ -1,15 +1,20 @@
 package servecmd
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/configfile"
+	"github.com/coordd/coordd/leases"
 )
 
 // configFlag names the configuration file, a YAML mapping from flag names to values.
@@ -29,6 +34,31 @@ func applyConfig(flags *pflag.FlagSet, name string) error {
 		return cli.Exit(cli.ExitUsage, err)
 	}
 	return nil
+}
+
+// CheckKeys validates the keys of a member that will also have TLS and an arbiter. It reads no files. With an error,
+// it returns the key at fault, if that is known.
+func CheckKeys(config map[string]any) (key string, _ error) {
+	var o serveOptions
+	flags := pflag.NewFlagSet("serve", pflag.ContinueOnError)
+	o.register(flags)
+	for _, key := range slices.Sorted(maps.Keys(config)) {
+		var value yaml.Node
+		err := value.Encode(config[key])
+		if err = cmp.Or(err, setKey(flags, &configfile.File{}, &yaml.Node{Value: key}, &value)); err != nil {
+			return key, err
+		} else if err := rejectZeros(flags); err != nil {
+			return key, err
+		}
+	}
+	c := o.nodeConfig(flags)
+	c.Insecure, c.GossipKeyring, c.Arbiter = true, "", arbiter.NewMemory()
+	err := c.Validate()
+	if invalid, ok := errors.AsType[*leases.InvalidError](err); ok {
+		invalid.Field = strings.TrimPrefix(invalid.Field, "--")
+		return invalid.Field, invalid
+	}
+	return "", err
 }
 
 // setKey validates a value and sets its flag, unless the flag is already set.

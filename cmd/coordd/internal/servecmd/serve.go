@@ -198,6 +198,16 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	cli.EndFlagSection(fs, "Limits")
 }
 
+// nodeConfig returns the settings that depend only on flags.
+func (o *serveOptions) nodeConfig(fs *pflag.FlagSet) node.Config {
+	c := o.node
+	setJournalLimits(&c)
+	if !fs.Changed("max-delegated-ttl") {
+		c.MaxDelegatedTTL = 0 // the node's default follows a lower --max-ttl
+	}
+	return c
+}
+
 // config builds and validates the node's configuration. The caller must close its Arbiter.
 func (o *serveOptions) config(
 	ctx context.Context, fs *pflag.FlagSet, stderr *logqueue.Writer,
@@ -207,13 +217,9 @@ func (o *serveOptions) config(
 			return c, err
 		}
 	}
-	c = o.node
-	setJournalLimits(&c)
+	c = o.nodeConfig(fs)
 	if err := rejectZeros(fs); err != nil {
 		return c, err
-	}
-	if !fs.Changed("max-delegated-ttl") {
-		c.MaxDelegatedTTL = 0 // the node's default follows a lower --max-ttl
 	}
 	if c.TLS, err = o.tls.Load(); err != nil {
 		return c, err

@@ -1,0 +1,203 @@
+// Package initcmd implements coordd init, which prepares a cluster's stores and files.
+package initcmd
+
+import (
+	"cmp"
+	"context"
+	_ "embed"
+	"errors"
+	"fmt"
+	"io"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/coordd/coordd/arbiter/check"
+	"github.com/coordd/coordd/arbiter/replicated"
+	"github.com/coordd/coordd/arbiter/setup"
+	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/health"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+)
+
+//go:embed example.yaml
+var example string
+
+type options struct {
+	dir            outputDir
+	example, renew bool
+	days           int
+	out            cli.Output
+}
+
+// NewInit returns the init command.
+func NewInit() *cobra.Command {
+	var o options
+	cmd := &cobra.Command{
+		Use:   "init FILE",
+		Short: "Prepare a cluster's stores, certificates and configuration",
+		Long: `Reads a file that lists the members, stores and clients. It checks and initializes
+the stores, and writes a directory for each member and client.
+
+Keep the output directory, and run the command again after you edit the file. It
+never replaces the CA, and never initializes stores a second time.`,
+		Example: `  coordd init --example > cluster.yaml
+  coordd init cluster.yaml
+  coordd init cluster.yaml --renew`,
+		Args:              cobra.MaximumNArgs(1),
+		ValidArgsFunction: cobra.FixedCompletions(nil, cobra.ShellCompDirectiveDefault),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			switch {
+			case o.example == (len(args) == 1):
+				return cli.Usagef("pass either a cluster file, or --example to print one")
+			case o.example:
+				_, err := io.WriteString(cmd.OutOrStdout(), example)
+				return err
+			case o.days < 1 || o.days > int(caLifetime/day):
+				return cli.Usagef("invalid --days %d: want 1 to %d", o.days, caLifetime/day)
+			case o.dir == "" && filepath.Ext(args[0]) == "":
+				return cli.Required("output-dir", "pass it, or give the file an extension such as .yaml")
+			}
+			o.dir = cmp.Or(o.dir, outputDir(strings.TrimSuffix(args[0], filepath.Ext(args[0]))))
+			v, err := o.run(cmd.Context(), args[0], cmd.ErrOrStderr())
+			if err != nil {
+				return err
+			}
+			return o.out.Print(cmd.OutOrStdout(), v)
+		},
+	}
+	fs := cmd.Flags()
+	fs.BoolVar(&o.example, "example", false, "print an example file")
+	fs.StringVar((*string)(&o.dir), "output-dir", "", "`directory` to write (default: FILE without its extension)")
+	fs.BoolVar(&o.renew, "renew", false, "renew the certificates of all members and clients")
+	fs.IntVar(&o.days, "days", 365, "days until a new or renewed certificate expires")
+	return o.out.Register(cmd)
+}
+
+func (o *options) run(ctx context.Context, file string, progress io.Writer) (v view, _ error) {
+	ids, err := o.dir.load()
+	if err != nil {
+		return v, cli.Exit(cli.ExitUsage, err)
+	}
+	s, err := readSpec(ctx, file, ids)
+	defer cli.CloseReplicas(s.stores)
+	if err != nil {
+		return v, cli.Exit(cli.ExitUsage, err)
+	}
+	if ids.ArbiterID == "" {
+		info, err := initStores(ctx, s, progress, v.warn)
+		if err != nil {
+			return v, admincmd.ChangeError(err)
+		} else if ids, err = o.dir.create(info); err != nil {
+			return v, err
+		}
+	} else { // failures are only warnings, so that an outage cannot block a renewal
+		fmt.Fprintln(progress, "Checking the stores.")
+		for _, c := range admincmd.CheckStores(ctx, s.stores, ids.ArbiterID).Checks {
+			if c.Result != check.OK {
+				v.warn("%s: %s: %s", cmp.Or(c.Store, "the arbiter"), c.Name, c.Detail)
+			}
+		}
+	}
+	v.Dir, v.ArbiterID, v.ClusterID, v.Survival = string(o.dir), ids.ArbiterID, ids.ClusterID, survival(s)
+	if v.Members, v.Clients, err = o.writeAll(s, ids); err != nil {
+		return v, err
+	}
+	for _, d := range slices.Concat(v.Members, v.Clients) {
+		if !o.renew && !d.isNew && time.Until(d.Expires) < 30*day {
+			v.warn("the certificate of %s expires on %s; pass --renew", d.Name, d.Expires.Format(time.DateOnly))
+		}
+	}
+	for _, name := range o.dir.unlisted("member", s.members) {
+		v.warn("%s is no longer listed; run coordd remove %[1]s, add member:%[1]s to revoked under policy, and delete %s",
+			name, o.dir.path("members", name))
+	}
+	for _, name := range o.dir.unlisted("client", s.clients) {
+		v.warn("%s is no longer listed, and the policy has lost its rule; delete %s", name, o.dir.path("clients", name))
+	}
+	return v, nil
+}
+
+// initStores checks every store before it initializes any, so that the user can still replace an unsuitable one.
+func initStores(ctx context.Context, s spec, progress io.Writer, warn func(string, ...any)) (setup.Info, error) {
+	for _, r := range s.stores {
+		fmt.Fprintf(progress, "Checking %s.\n", r.Name)
+		store := r.Store.(cli.Store)
+		if err := store.Create(ctx); err != nil {
+			return setup.Info{}, fmt.Errorf("cannot prepare %s: %w", r.Name, err)
+		}
+		// Latency has no limit, because this machine may be far from the members.
+		for _, f := range check.Run(ctx, store, check.Limits{}).Findings {
+			switch text := r.Name + ": " + f.Check + ": " + f.Detail; f.Severity {
+			case check.Failed:
+				return setup.Info{}, errors.New(text)
+			case check.Warning:
+				warn("%s", text)
+			}
+		}
+	}
+	fmt.Fprintln(progress, "Initializing the stores.")
+	return setup.Init(ctx, s.stores, s.settings, replicated.Options{})
+}
+
+func survival(s spec) *coorddv1.Survival {
+	var members []*coorddv1.Member
+	for _, m := range s.members {
+		members = append(members, &coorddv1.Member{Name: m.name, Site: m.site, Reachable: true})
+	}
+	var stores []*coorddv1.ArbiterHealth
+	for _, r := range s.stores {
+		provider := r.Store.(cli.Store).Health().Provider
+		stores = append(stores, &coorddv1.ArbiterHealth{Store: r.Name, Site: r.Site, Provider: provider, Reachable: true})
+	}
+	return health.PlannedSurvival(members, stores)
+}
+
+// view is the output of init.
+type view struct {
+	Dir       string             `json:"dir"`
+	ArbiterID string             `json:"arbiter_id"`
+	ClusterID string             `json:"cluster_id"`
+	Survival  *coorddv1.Survival `json:"survival"`
+	Warnings  []string           `json:"warnings,omitempty"`
+	Members   []directory        `json:"members"`
+	Clients   []directory        `json:"clients,omitempty"`
+}
+
+func (v *view) warn(format string, args ...any) {
+	v.Warnings = append(v.Warnings, fmt.Sprintf(format, args...))
+}
+
+func (v view) WriteText(w io.Writer) {
+	for _, warning := range v.Warnings {
+		fmt.Fprintln(w, "Warning:", warning)
+	}
+	fmt.Fprintf(w, "\nThis layout %s.\n", health.DescribeSurvival(v.Survival))
+	fmt.Fprintf(w, "Back up %s and keep it private: it has the CA's key and the cluster's IDs.\n\n", v.Dir)
+	cli.WriteTable(w, "COPY\tTO\tTHEN", slices.Concat(v.Members, v.Clients), func(d directory) []string {
+		host, _, _ := cli.SplitAddress(d.Address) // empty for a client
+		return []string{d.Path, cmp.Or(host, "the client's machines"), d.nextStep()}
+	})
+}
+
+func (d directory) nextStep() string {
+	switch config := filepath.Join(d.Name, configFile); {
+	case len(d.Changed) == 0:
+		return "(unchanged)"
+	case d.isNew && d.Address == "":
+		return "coordd status --config " + config
+	case d.isNew:
+		return "coordd serve --config " + config
+	case d.Address == "":
+		return "nothing"
+	case slices.Contains(d.Changed, configFile) || slices.Contains(d.Changed, "ca.pem"):
+		return "restart it, one member at a time"
+	case slices.Contains(d.Changed, policyFile):
+		return "systemctl reload coordd, or send SIGHUP"
+	}
+	return "nothing"
+}
