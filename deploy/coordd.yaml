@@ -75,34 +75,18 @@ ca: /etc/coordd/ca.pem
 
 # With an arbiter, the cluster keeps serving after a loss of quorum; see docs/guides/arbiter.md.
 # Remove bootstrap and first-epoch, and keep join only until a running cluster has adopted the
-# arbiter. data-dir becomes optional. To survive the loss of any one provider, list three stores, and
-# run coordd arbiter init once with the same URLs:
+# arbiter. data-dir becomes optional. To survive the loss of any one provider, list three stores:
 #
 #   arbiter:
 #     - dynamodb://coordd?region=eu-central-1&site=aws
 #     - azblob://ACCOUNT/coordd?site=azure
 #     - postgres://coordd@HOST/coordd?sslmode=verify-full&password_file=/etc/coordd/postgres.password&site=third
 #
-#arbiter: none
-#arbiter-name: coordd
+#arbiter: dynamodb://coordd?region=eu-central-1&site=aws
 #run-retention: 2160h
 
-# Only for arbiter: dynamodb, which is one table. Create it with coordd arbiter create-table.
-#arbiter-table: coordd
-#arbiter-region: eu-central-1
-#arbiter-endpoint: https://dynamodb.eu-central-1.amazonaws.com
-#arbiter-profile: coordd
-
-# How long an isolated leader keeps authority, from 1s to 1m. A takeover waits this long. This key
-# and the next three are fixed when the cluster is created.
-#authority-lease: 5s
-
-# Number and maximum size of the shards that store leases in fallback mode.
-#shards: 64
-#shard-bytes: 262144
-
-# Minimum pause in new grants after a takeover. Longer lease TTLs extend it.
-#min-grace-period: 30s
+# Required with arbiter: the ID that coordd arbiter init printed. Run that once, with the same URLs.
+#arbiter-id: 9c1f4e7a2b6d48d0a3e5c7f19b2d4e60
 
 # Time without a leader in fallback mode before the remaining members form a new Raft group.
 #rebootstrap-after: 30s

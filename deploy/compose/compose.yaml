@@ -20,6 +20,8 @@ x-environment: &environment
     dynamodb://coordd?region=local&endpoint=http://127.0.0.1:8000&site=aws
     azblob://devstoreaccount1/coordd?endpoint=http://127.0.0.1:10000/devstoreaccount1&site=azure
     postgres://coordd@127.0.0.1:5432/coordd?sslmode=disable&site=third
+  # Only for a trial. Real members need the ID that init prints; see docs/guides/arbiter.md.
+  COORDD_ARBITER_ID: any
   AWS_ACCESS_KEY_ID: local
   AWS_SECRET_ACCESS_KEY: local
   # Azurite's documented default key.

@@ -21,7 +21,14 @@ import (
 	"github.com/coordd/coordd/internal/testing/ports"
 )
 
-const chartRole = "arn:aws:iam::123456789012:role/coordd"
+const (
+	chartRole  = "arn:aws:iam::123456789012:role/coordd"
+	chartTable = "dynamodb://coordd?region=eu-central-1&site=aws"
+
+	// The settings with which the guide runs these commands.
+	chartInit    = "maintenance.enabled=true,maintenance.args={arbiter,init}"
+	chartRecover = "maintenance.enabled=true,maintenance.member=coordd-aws-0,maintenance.args={arbiter,recover,--yes}"
+)
 
 // helmTemplate returns the command that renders the chart for "eks", "aks" or "trial".
 func helmTemplate(cloud string, args ...string) []string {
@@ -30,7 +37,8 @@ func helmTemplate(cloud string, args ...string) []string {
 		"deploy/helm/coordd/values-" + cloud + ".yaml",
 		"--set", "image=" + imageName + ",domain=" + cloud + ".test,networkPolicy.cidrs={10.0.0.0/8}",
 		"--set", "jobs.example.schedule=0 2 * * *,jobs.example.command={/coordd,version}",
-		"--set", "arbiter.table=coordd,arbiter.region=eu-central-1,arbiter.roleArn=" + chartRole,
+		"--set", "arbiter.id=" + strings.Repeat("a", 32) + ",arbiter.stores={" + chartTable + "}",
+		"--set", "arbiter.roleArn=" + chartRole,
 		"--set",
 		"policy.clusters.aws.url=https://eks.test,policy.clusters.azure.url=https://aks.test/,tls.ca=-----BEGIN " +
 			"CERTIFICATE-----",
@@ -95,12 +103,15 @@ func TestChartRejectsBadValues(t *testing.T) {
 	require(t, "helm")
 	const rule = "policy.rules[0].subjects={cert:a},policy.rules[0].names={a/*},policy.rules[0].verbs={read},policy.rules[0]."
 	const second = "jobs.b.schedule=@daily,jobs.b.command={b},jobs.b."
-	const store = "arbiter.table=,arbiter.region=,arbiter.stores[0]="
+	const store = "arbiter.stores[0]="
 	for set, want := range map[string]string{
 		"site=":                              "site is required",
 		"site=AWS_1":                         "/site",
 		"domain=":                            "domain is required",
-		"arbiter.table=":                     "arbiter.table is required",
+		"arbiter.stores=null":                "arbiter.stores is required",
+		"arbiter.id=":                        chartInit,
+		"arbiter.id=any":                     "/arbiter/id",
+		"maintenance.args={arbiter,init}":    "needs maintenance.enabled",
 		"arbiter.roleArn=coordd":             "/arbiter/roleArn",
 		"replicaCount=3":                     "replicaCount",
 		"ports.metrics=7420":                 "must differ",
@@ -108,9 +119,8 @@ func TestChartRejectsBadValues(t *testing.T) {
 		"jobs.example.serviceAccount=coordd": "must differ",
 		"ports.https=7423":                   "must differ",
 
-		"arbiter.stores={azblob://a/c?site=s}": "replaces arbiter.table",
-		store + "s3://bucket?site=s":           "must be one dynamodb://",
-		store + "azblob://a/c":                 "needs the parameter site=",
+		store + "s3://bucket?site=s": "must be one dynamodb://",
+		store + "azblob://a/c":       "needs the parameter site=",
 		store +
 			"azblob://a/c?site=s": "arbiter.azure.clientId is required",
 		store + "dynamodb://t?site=s":               "needs the parameter region=",
@@ -254,7 +264,8 @@ func testChartIsAccepted(t *testing.T, api *apiServer) {
 			"schedule": "@daily", "timeZone": "Europe/Berlin", "command": ["b"], "timeoutSeconds": 1000000, "envFrom": [{"secretRef": {"name": "b"}}],
 			"volumes": [{"name": "b", "emptyDir": {}}], "volumeMounts": [{"name": "b", "mountPath": "/tmp"}]}}}`)}, 4},
 		{"aks", []string{"--set", "jobDefaults.azureClientId=client-id," + threeStores("chart", "h/d?")}, 3},
-		{"trial", []string{"--set", "arbiter.table="}, 6},
+		{"trial", []string{"--set", "arbiter.id=,arbiter.stores=null"}, 6},
+		{"eks", []string{"--set", chartRecover}, 4},
 	} {
 		var objects, pods []byte
 		for _, m := range renderChart(t, c.cloud, c.args...) {

@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -311,7 +312,7 @@ storage: {className: ""}
 resources: {requests: {cpu: 100m}}
 networkPolicy: {cidrs: [10.0.0.0/8]}
 tls: {issuerRef: {name: ""}}
-arbiter: {table: coordd, region: eu-central-1, roleArn: "` + chartRole + `"}
+arbiter: {stores: ["` + chartTable + `"], roleArn: "` + chartRole + `"}
 policy: {clusters: {aws: {url: "https://10.99.0.11:6443"}, azure: {url: "https://10.99.0.12:6443"}}}
 extraEnv:
   - {name: AWS_ENDPOINT_URL_STS, value: "http://` + stsAddress + `"}
@@ -345,7 +346,7 @@ type twoClouds struct {
 func testTwoClouds(t *testing.T) {
 	c := &twoClouds{ca: t.TempDir(), work: &workLog{t: t, holds: map[string]chan *attempt{}}}
 	c.due = time.Now().UTC().Truncate(time.Hour)
-	serveAt(t, tableAddress, newTable(t))
+	serveAt(t, tableAddress, fakedynamo.New("coordd"))
 	serveAt(t, stsAddress, fakeSTS(t))
 	serveAt(t, workAddress, c.work)
 	run(t, nil, coordd, "cert", "ca", "--dir", c.ca)
@@ -393,6 +394,11 @@ func (c *twoClouds) newSite(t *testing.T, name, context string) site {
 
 // The nodes have no zone label, and the members' names do not resolve at first.
 func (c *twoClouds) install(t *testing.T) {
+	t.Log(c.aws.install(t, "--set", chartInit))
+	id := arbiterID(t, run(t, nil, c.aws.kubectl("logs", "job/coordd-maintenance")...))
+	for _, s := range []*site{&c.aws, &c.azure} {
+		s.values = append(s.values, "--set-string", "arbiter.id="+id)
+	}
 	t.Log(c.aws.install(t))
 	eventually(t, func() error {
 		out, _ := command(t.Context(), nil, c.aws.coordd("status", "--timeout", "3s")...).CombinedOutput()

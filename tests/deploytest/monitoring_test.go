@@ -7,7 +7,6 @@ import (
 	"io"
 	"maps"
 	"net/http"
-	"net/http/httptest"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -275,11 +274,10 @@ func TestAlertAndDashboardQueries(t *testing.T) {
 
 	// The member is idle, so this also shows that the counters exist before their first event.
 	web := ports.Address(t)
-	table := httptest.NewServer(newTable(t))
-	t.Cleanup(table.Close)
+	table := startTable(t, fakedynamo.New("coordd"))
 	start(t, []string{"AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY=test"}, coordd, "serve", "--name", "n1",
 		"--listen", ports.Address(t), "--http", web, "--data-dir", t.TempDir(),
-		"--arbiter", "dynamodb", "--arbiter-endpoint", table.URL, "--arbiter-region", "local")
+		"--arbiter", table.url, "--arbiter-id", table.id)
 	eventually(t, func() error { // only a job has job metrics
 		resp, err := http.Post("http://"+web+"/v1/job/schedule",
 			"application/json", strings.NewReader(`{"lease":"billing","schedule":"0 2 * * *"}`))
@@ -318,14 +316,4 @@ func TestAlertAndDashboardQueries(t *testing.T) {
 		}
 		return nil
 	})
-}
-
-// newTable returns the initialized table "coordd".
-func newTable(t *testing.T) *fakedynamo.Table {
-	table := fakedynamo.New("coordd")
-	server := httptest.NewServer(table)
-	defer server.Close()
-	run(t, []string{"AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY=test"}, coordd, "arbiter", "init",
-		"--table", "coordd", "--endpoint", server.URL, "--region", "local")
-	return table
 }

@@ -34,6 +34,28 @@ func postgresServer(t *testing.T) string {
 	return server
 }
 
+// arbiterID returns the ID in the output of coordd arbiter init.
+func arbiterID(t *testing.T, output string) string {
+	t.Helper()
+	match := regexp.MustCompile(`--arbiter-id ([0-9a-f]{32})`).FindStringSubmatch(output)
+	if match == nil {
+		t.Fatalf("arbiter init printed no ID:\n%s", output)
+	}
+	return match[1]
+}
+
+// testTable is an arbiter in one DynamoDB table.
+type testTable struct{ endpoint, url, id string }
+
+// startTable serves the table "coordd", and initializes it.
+func startTable(t *testing.T, table http.Handler) testTable {
+	server := httptest.NewServer(table)
+	t.Cleanup(server.Close)
+	store := "dynamodb://coordd?region=local&endpoint=" + server.URL
+	env := []string{"AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY=test"}
+	return testTable{server.URL, store, arbiterID(t, run(t, env, coordd, "arbiter", "init", "--arbiter", store))}
+}
+
 // The coordd services run as processes, with the addresses of the test's stores and ports.
 func TestCompose(t *testing.T) {
 	t.Parallel()
@@ -101,7 +123,7 @@ func TestCompose(t *testing.T) {
 // threeStores returns the chart's settings for three stores. name is the DynamoDB table and the blob
 // container. postgres is the start of that store's URL, without the scheme and up to the next parameter.
 func threeStores(name, postgres string) string {
-	return "arbiter.table=,arbiter.region=,arbiter.azure.clientId=member,arbiter.azure.tenantId=tenant,arbiter.postgresSecret=postgres," +
+	return "arbiter.azure.clientId=member,arbiter.azure.tenantId=tenant,arbiter.postgresSecret=postgres," +
 		"arbiter.stores={dynamodb://" + name + "?region=eu-central-1&site=aws,azblob://acme/" + name + "?site=azure," +
 		"postgres://" + postgres + "password_file=/etc/coordd/postgres/password&site=third}"
 }
@@ -171,40 +193,58 @@ func startAzure(t *testing.T, name string) []string {
 	}
 }
 
-// A member on EKS starts before arbiter init, which then runs in its pod as in the guide.
+// A member on EKS starts after arbiter init, and again after a recovery into empty stores, as in the guide.
 func testChartReachesThreeStores(t *testing.T, api *apiServer) {
 	img, ca, port := buildImage(t), t.TempDir(), ports.Range(t, 3)
 	name := "chart" + strings.ToLower(rand.Text()) // the emulators outlive a repetition of the test
 	writeKeyPair(t, ca, "CA")
 	sts := httptest.NewServer(fakeSTS(t))
 	t.Cleanup(sts.Close)
-	all := renderChart(t, "eks", "--set", fmt.Sprintf("ports.grpc=%d,ports.https=%d,ports.metrics=%d",
-		port, port+1, port+2),
-		"--set", threeStores(name, postgresServer(t)+"?sslmode=disable&table="+name+"&"),
-		"--set", "extraEnv[0].name=AWS_ENDPOINT_URL_STS,extraEnv[0].value="+sts.URL,
-		"--set", "extraEnv[1].name=AWS_ENDPOINT_URL_DYNAMODB,extraEnv[1].value="+dynamolocal.Endpoint(t))
-	release := chartRelease{
-		all, issueCertificates(t, ca, all), func(account, audience string) string {
-			return api.token(t, account, audience)
-		},
+	stores := threeStores(name, postgresServer(t)+"?sslmode=disable&table="+name+"&")
+	render := func(set string) []manifest {
+		return renderChart(t, "eks", "--set", stores, "--set", set,
+			"--set", fmt.Sprintf("ports.grpc=%d,ports.https=%d,ports.metrics=%d", port, port+1, port+2),
+			"--set", "extraEnv[0].name=AWS_ENDPOINT_URL_STS,extraEnv[0].value="+sts.URL,
+			"--set", "extraEnv[1].name=AWS_ENDPOINT_URL_DYNAMODB,extraEnv[1].value="+dynamolocal.Endpoint(t))
 	}
-	release.secrets["postgres"] = t.TempDir()
-	writeReadable(t, release.secrets["postgres"], "password", []byte("secret\n"))
-	var p *chartPod
-	for _, m := range all {
-		if m.Kind == "StatefulSet" {
-			p = release.newPod(t, m.Spec.Template, m.Metadata.Name+"-0", "127.0.0.1")
+	secrets := issueCertificates(t, ca, render(chartInit))
+	secrets["postgres"] = t.TempDir()
+	writeReadable(t, secrets["postgres"], "password", []byte("secret\n"))
+	const member = "coordd-aws-0"
+	options := append(startAzure(t, name),
+		"--add-host", member+".eks.test:127.0.0.1", "--add-host", "coordd.coordd.svc:127.0.0.1")
+	data := t.TempDir()
+	run(t, nil, "chown", "65532:65532", data)
+	token := func(account, audience string) string { return api.token(t, account, audience) }
+
+	// install returns the pod of the release's only workload, and its command.
+	install := func(set, container string) (p *chartPod, args []string) {
+		release := chartRelease{render(set), secrets, token}
+		for _, m := range release.objects {
+			if m.Kind == "Job" || m.Kind == "StatefulSet" && m.Spec.Replicas > 0 {
+				if p != nil {
+					t.Fatalf("--set %s runs both members and a Job", set)
+				}
+				p = release.newPod(t, m.Spec.Template, m.Metadata.Name+"-0", "127.0.0.1")
+			}
 		}
+		p.dirs["data"] = data
+		return p, p.command(img, p.Spec.Containers[0], append(options, "--name", container)...)
 	}
-	options := append(startAzure(t, name), "--name", p.name, "--add-host", p.name+".eks.test:"+p.ip,
-		"--add-host", "coordd.coordd.svc:"+p.ip)
-	start(t, nil, p.command(img, p.Spec.Containers[0], options...)...)
-	inMember := func(args ...string) []string {
-		return img.podman(append([]string{"exec", p.name, "/coordd"}, args...)...)
-	}
-	// The startup probe must not kill a member that waits.
-	eventually(t, succeeds(t, "curl", "-fsS", "--noproxy", "*", "http://"+ports.Loopback(port+2)+"/healthz"))
-	run(t, nil, inMember("arbiter", "init")...)
+	_, args := install(chartInit+",arbiter.id=", "init")
+	id := "arbiter.id=" + arbiterID(t, run(t, nil, args...))
+	p, args := install(id, "first")
+	first := start(t, nil, args...)
 	p.passProbes(t)
-	eventually(t, succeeds(t, inMember("arbiter", "check")...)) // a busy emulator can exceed its time limit
+	// A busy emulator can exceed its time limit.
+	eventually(t, succeeds(t, img.podman("exec", "first", "/coordd", "arbiter", "check")...))
+	must(t, first.Process.Signal(os.Interrupt))
+	must(t, first.Wait())
+
+	stores = strings.ReplaceAll(stores, "site=", "prefix=empty&site=")
+	_, args = install(chartRecover+","+id, "recover")
+	run(t, nil, args...)
+	_, args = install(id, "second")
+	start(t, nil, args...)
+	eventually(t, succeeds(t, img.podman("exec", "second", "/coordd", "runs", "resume")...))
 }

@@ -95,14 +95,13 @@ func TestTerraformTableServesAClusterWithWebIdentity(t *testing.T) {
 		eks = {issuer_url = %q, create_oidc_provider = false}
 		aks = {issuer_url = "https://westeurope.oic.prod-aks.azure.com/T/A/"}}`, eksIssuer))
 	var outputs struct {
-		Table  struct{ Value string } `json:"table_name"`
-		Region struct{ Value string }
-		Roles  struct{ Value map[string]string } `json:"role_arns"`
+		URL   struct{ Value string }
+		Roles struct{ Value map[string]string } `json:"role_arns"`
 	}
 	if err := json.Unmarshal([]byte(terraform("output", "-json")), &outputs); err != nil {
 		t.Fatal(err)
 	}
-	table, region := outputs.Table.Value, outputs.Region.Value
+	store := "--arbiter=" + outputs.URL.Value
 
 	dir := t.TempDir()
 	token := filepath.Join(dir, "token")
@@ -113,7 +112,7 @@ func TestTerraformTableServesAClusterWithWebIdentity(t *testing.T) {
 			"AWS_ROLE_ARN=" + outputs.Roles.Value[cluster], "AWS_WEB_IDENTITY_TOKEN_FILE=" + token, coordd,
 		}, args)
 	}
-	check := inPod("aks", "arbiter", "check", "--table", table, "--region", region, "-o", "json")
+	check := inPod("aks", "arbiter", "check", store, "-o", "json")
 	if out, err := command(t.Context(), nil, check...).CombinedOutput(); err == nil ||
 		!strings.Contains(string(out), token) {
 		t.Fatalf("check without a token: got %v, want an error that names the file\n%s", err, out)
@@ -121,6 +120,7 @@ func TestTerraformTableServesAClusterWithWebIdentity(t *testing.T) {
 	if err := os.WriteFile(token, []byte("projected-token"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+	id := arbiterID(t, run(t, nil, inPod("eks", "arbiter", "init", store)...))
 	var report struct {
 		Checks []struct{ Name, Result, Detail string }
 	}
@@ -128,8 +128,8 @@ func TestTerraformTableServesAClusterWithWebIdentity(t *testing.T) {
 		t.Fatalf("check reported nothing: %v", err)
 	}
 	for _, c := range report.Checks {
-		// A busy machine can cause a warning about the latency of reads. The table is initialized below.
-		if (c.Result != "ok") != (c.Name == "initialized") && c.Name != "read" {
+		// A busy machine can cause a warning about the latency of reads.
+		if c.Result != "ok" && c.Name != "read" {
 			t.Errorf("check: %+v", c)
 		}
 	}
@@ -139,11 +139,8 @@ func TestTerraformTableServesAClusterWithWebIdentity(t *testing.T) {
 		name := fmt.Sprint(cluster, "-", i)
 		members = append(members, ports.Address(t))
 		start(t, nil, inPod(cluster, "serve", "--name", name, "--site", cluster, "--listen", members[i],
-			"--http", "off", "--data-dir", filepath.Join(dir, name),
-			"--arbiter", "dynamodb", "--arbiter-table", table, "--arbiter-region", region)...)
+			"--http", "off", "--data-dir", filepath.Join(dir, name), store, "--arbiter-id", id)...)
 	}
-	run(t, nil, inPod("eks", "arbiter", "init", "--table", table, "--region", region,
-		"--allow-cluster", "coordd")...)
 	addr := "--addr=" + strings.Join(members, ",")
 	eventually(t, func() error {
 		resp, err := readStatus(t, coordd, "status", addr, "-o", "json")

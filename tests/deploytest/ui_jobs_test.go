@@ -18,7 +18,9 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/dynamodb"
+	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/internal/state/runstore"
+	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/internal/testing/oidctest"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
@@ -37,15 +39,17 @@ type jobHistory struct {
 func (h *jobHistory) Get(context.Context, string) (leases.State, error) { return h.lease, nil }
 func (h *jobHistory) VerifyProof(leases.Ref, leases.Proof) error        { return nil }
 
-func (p *pageTest) history(endpoint string) *jobHistory {
+func (p *pageTest) history(at testTable) *jobHistory {
 	p.t.Setenv("AWS_ACCESS_KEY_ID", "test")
 	p.t.Setenv("AWS_SECRET_ACCESS_KEY", "test")
 	table, err := dynamodb.Open(p.t.Context(),
-		dynamodb.Config{Table: "coordd", Endpoint: endpoint, Region: "local", Timeout: browserTimeout})
+		dynamodb.Config{Table: "coordd", Endpoint: at.endpoint, Region: "local", Timeout: browserTimeout})
 	must(p.t, err)
+	store := replicated.New(at.id, []replicated.Replica{{Name: "table", Store: table}}, nil)
+	p.t.Cleanup(store.Close)
 	h := &jobHistory{pageTest: p, now: time.Now()}
 	h.store = runstore.New(p.t.Context(), runstore.Config{
-		Arbiter: func() (arbiter.Store, error) { return table, nil }, Cluster: "coordd", Leases: h,
+		Arbiter: func() (arbiter.Store, error) { return store, nil }, Leases: h,
 		Retention: runs.DefaultRetention, Now: func() time.Time { return h.now },
 		Recovery: func(context.Context) (runstore.Recovery, error) { return runstore.Recovery{}, nil },
 	})
@@ -199,15 +203,14 @@ func (p *pageTest) jobDetails() {
 // jobsUnderPolicy uses a member with a real policy and 1,000 jobs, behind a proxy that trusts its CA.
 func (p *pageTest) jobsUnderPolicy() {
 	var down atomic.Bool
-	table := newTable(p.t)
-	store := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	table := fakedynamo.New("coordd")
+	store := startTable(p.t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if down.Load() {
 			http.Error(w, "down", http.StatusServiceUnavailable)
 			return
 		}
 		table.ServeHTTP(w, r)
 	}))
-	defer store.Close()
 	dir, issuer, port := p.t.TempDir(), oidctest.Start(p.t), ports.Range(p.t, 2)
 	run(p.t, nil, coordd, "cert", "ca", "--dir", dir)
 	run(p.t, nil, coordd, "cert", "member", "n1", "--host", "127.0.0.1", "--dir", dir)
@@ -218,7 +221,7 @@ rules:
 	cmd := start(p.t, nil, coordd, "serve", "--name", "n1", "--listen", ports.Loopback(port),
 		"--data-dir", filepath.Join(dir, "data"),
 		"--cert", dir+"/n1.pem", "--key", dir+"/n1.key", "--ca", dir+"/ca.pem", "--policy", policy,
-		"--arbiter", "dynamodb", "--arbiter-endpoint", store.URL, "--arbiter-region", "local")
+		"--arbiter", store.url, "--arbiter-id", store.id)
 	defer cmd.Process.Kill()
 
 	ca, err := os.ReadFile(dir + "/ca.pem")
@@ -238,7 +241,7 @@ rules:
 	defer proxy.Close()
 	p.waitReady(proxy.URL)
 
-	h := p.history(store.URL)
+	h := p.history(store)
 	var g errgroup.Group
 	g.SetLimit(100)
 	schedule := h.daily(2)

@@ -20,6 +20,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/health"
+	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -36,7 +37,7 @@ type pageTest struct {
 	members []uiMember
 	member  uiMember // serves the page
 	client  *client.Client
-	arbiter string // URL
+	arbiter testTable
 }
 
 // The steps share one cluster and one browser, which are slow to start. The test is not parallel,
@@ -67,9 +68,7 @@ func TestStatusPage(t *testing.T) {
 }
 
 func startPageTest(t *testing.T) *pageTest {
-	arbiter := httptest.NewServer(newTable(t))
-	t.Cleanup(arbiter.Close)
-	p, dir := &pageTest{arbiter: arbiter.URL}, t.TempDir()
+	p, dir := &pageTest{arbiter: startTable(t, fakedynamo.New("coordd"))}, t.TempDir()
 	var addrs []string
 	for _, name := range []string{"aws-1", "aws-2", "azure-1", "azure-2"} {
 		port := ports.Range(t, 3)
@@ -80,7 +79,7 @@ func startPageTest(t *testing.T) *pageTest {
 		m.cmd = start(t, []string{"AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY=test"}, coordd, "serve",
 			"--name", name, "--site", name[:len(name)-2], "--listen", m.addr, "--metrics", m.metrics,
 			"--admin-socket", m.socket,
-			"--arbiter", "dynamodb", "--arbiter-endpoint", arbiter.URL, "--arbiter-region", "local")
+			"--arbiter", p.arbiter.url, "--arbiter-id", p.arbiter.id)
 		t.Cleanup(func() { _ = m.cmd.Process.Kill() }) // a graceful stop would hand over for seconds
 		p.members, addrs = append(p.members, m), append(addrs, m.addr)
 	}

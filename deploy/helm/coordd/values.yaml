@@ -11,18 +11,15 @@ replicas: 2
 # Required: a DNS domain that both clouds can resolve. Each member advertises MEMBER.DOMAIN.
 domain: ""
 
-# The stores and the name must be the same in all releases.
+# The stores and the ID must be the same in all releases.
 arbiter:
-  # Required: either one DynamoDB table and its region, or stores. The members of a new cluster
-  # wait until you run `/coordd arbiter init` in one of their pods.
-  table: ""
-  region: ""
-  # The URLs of the stores, each with a site label; see docs/guides/arbiter.md.
+  # Required: the ID that coordd arbiter init printed, in quotes. See maintenance for how to run it.
+  id: ""
+  # Required: the URLs of the stores, each with a site label; see docs/guides/arbiter.md.
   #   - dynamodb://coordd?region=eu-central-1&site=aws
   #   - azblob://ACCOUNT/coordd?site=azure
   #   - postgres://coordd@HOST/coordd?sslmode=verify-full&password_file=/etc/coordd/postgres/password&site=third
   stores: []
-  name: coordd
   # Required for DynamoDB: the IAM role that members assume with their service account token.
   roleArn: ""
   # Required for Blob Storage: the Entra identity that trusts the members' service account token.
@@ -140,6 +137,16 @@ jobDefaults:
   serviceAccountAnnotations: {}
   # On AKS, the client ID of the job's workload identity.
   azureClientId: ""
+
+# For coordd arbiter init and recover, which need the members' credentials while no member runs.
+# Pass these with --set. In a file, they would repeat the command at every upgrade.
+maintenance:
+  # Stops this site's members, and keeps their volumes. arbiter.id is optional then.
+  enabled: false
+  # A coordd command, such as [arbiter, init]. The Job RELEASE-maintenance runs it once.
+  args: []
+  # A member whose data directory the command can read, such as coordd-aws-0.
+  member: ""
 
 # Runs without TLS or a policy, and with a PostgreSQL pod as the arbiter; see values-trial.yaml.
 trial:

@@ -20,7 +20,7 @@ locals {
   )
 }
 
-# The same settings as coordd arbiter create-table. Never add replicas or a time to live: replicas
+# The same settings as coordd arbiter init. Never add replicas or a time to live: replicas
 # let two members win one conditional write, and expired registers stop the cluster.
 resource "aws_dynamodb_table" "arbiter" {
   name                        = var.table_name
@@ -94,14 +94,16 @@ resource "aws_iam_role_policy" "member" {
     Statement = [{
       Effect   = "Allow"
       Resource = aws_dynamodb_table.arbiter.arn
-      Action = concat([
+      Action = [
         "dynamodb:GetItem",
         "dynamodb:PutItem",
+        # coordd arbiter init, add, remove and recover list the keys.
+        "dynamodb:Scan",
         # These let coordd arbiter check verify the table's settings from a member's pod.
         "dynamodb:DescribeContinuousBackups",
         "dynamodb:DescribeTable",
         "dynamodb:DescribeTimeToLive",
-      ], var.replicated ? ["dynamodb:Scan"] : [])
+      ]
     }]
   })
 }

@@ -1,16 +1,6 @@
 output "url" {
-  description = "Value for --arbiter. It needs replicated = true and coordd arbiter init."
+  description = "Value for --arbiter. Run coordd arbiter init once to get the value for --arbiter-id."
   value       = "dynamodb://${aws_dynamodb_table.arbiter.name}?region=${aws_dynamodb_table.arbiter.region}&site=${var.site}"
-}
-
-output "table_name" {
-  description = "Value for --arbiter-table."
-  value       = aws_dynamodb_table.arbiter.name
-}
-
-output "region" {
-  description = "Value for --arbiter-region."
-  value       = aws_dynamodb_table.arbiter.region
 }
 
 output "role_arns" {

@@ -38,13 +38,6 @@ variable "table_name" {
   }
 }
 
-variable "replicated" {
-  description = "Whether the members use the table by its URL, as with several stores. They may then list its keys, as coordd arbiter init, add and remove do."
-  type        = bool
-  default     = false
-  nullable    = false
-}
-
 variable "site" {
   description = "Site label in the store's URL: the site of the members that run in AWS."
   type        = string

@@ -4,11 +4,11 @@ which might hold a password. */}}
 {{- $arbiter := .Values.arbiter }}
 {{- $kinds := list }}
 {{- if .Values.trial.enabled }}
-  {{- if or $arbiter.stores $arbiter.table }}{{ fail "trial.enabled brings its own arbiter: install the trial as a separate release" }}{{ end }}
+  {{- if or $arbiter.stores $arbiter.id }}{{ fail "trial.enabled brings its own arbiter: install the trial as a separate release" }}{{ end }}
 {{- else if not $arbiter.stores }}
-  {{- $kinds = list "dynamodb" }}
-{{- else if or $arbiter.table $arbiter.region }}
-  {{- fail "arbiter.stores replaces arbiter.table and arbiter.region: list the table as dynamodb://TABLE?region=REGION&site=SITE" }}
+  {{- fail "arbiter.stores is required: list the URL of each store, such as dynamodb://TABLE?region=REGION&site=SITE" }}
+{{- else if not (or $arbiter.id .Values.maintenance.enabled) }}
+  {{- fail "arbiter.id is required: set the ID that coordd arbiter init printed. For a new cluster, get it by installing with --set 'maintenance.enabled=true,maintenance.args={arbiter,init}'" }}
 {{- end }}
 {{- range $i, $url := $arbiter.stores }}
   {{- $path := printf "arbiter.stores[%d]" $i }}
@@ -30,4 +30,67 @@ which might hold a password. */}}
 
 {{- define "coordd.trialStore" -}}
 postgres://coordd@{{ .Release.Name }}-postgres.{{ .Release.Namespace }}.svc/postgres?sslmode=disable&site=store
+{{- end }}
+
+{{/* The environment, mounts and volumes with which a pod uses the stores. The environment needs POD_NAME. */}}
+{{- define "coordd.arbiterEnv" -}}
+{{- $stores := include "coordd.storeKinds" . | fromJsonArray }}
+{{- with .Values.arbiter }}
+{{- if $.Values.trial.enabled }}
+- {name: COORDD_ARBITER, value: {{ include "coordd.trialStore" $ | quote }}}
+- {name: COORDD_ARBITER_ID, value: any}
+{{- else }}
+- {name: COORDD_ARBITER, value: {{ join " " .stores | quote }}}
+- {name: COORDD_ARBITER_ID, value: {{ .id | default "" | quote }}}
+{{- end }}
+{{- if has "dynamodb" $stores }}
+- {name: AWS_ROLE_ARN, value: {{ required "arbiter.roleArn is required: set the members' IAM role" .roleArn | quote }}}
+- {name: AWS_ROLE_SESSION_NAME, value: $(POD_NAME)}
+- {name: AWS_WEB_IDENTITY_TOKEN_FILE, value: /var/run/secrets/aws/token}
+{{- end }}
+{{- if has "azblob" $stores }}
+- {name: AZURE_CLIENT_ID, value: {{ required "arbiter.azure.clientId is required: set the members' Entra identity" .azure.clientId | quote }}}
+- {name: AZURE_TENANT_ID, value: {{ required "arbiter.azure.tenantId is required: set the identity's tenant" .azure.tenantId | quote }}}
+- {name: AZURE_FEDERATED_TOKEN_FILE, value: /var/run/secrets/azure/token}
+{{- end }}
+{{- end }}
+{{- range .Values.extraEnv }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{- define "coordd.arbiterMounts" -}}
+{{- $stores := include "coordd.storeKinds" . | fromJsonArray }}
+{{- if has "dynamodb" $stores }}
+- {name: aws-token, mountPath: /var/run/secrets/aws, readOnly: true}
+{{- end }}
+{{- if has "azblob" $stores }}
+- {name: azure-token, mountPath: /var/run/secrets/azure, readOnly: true}
+{{- end }}
+{{- if has "postgres" $stores }}
+- {name: postgres, mountPath: /etc/coordd/postgres, readOnly: true}
+{{- end }}
+{{- end }}
+
+{{- define "coordd.arbiterVolumes" -}}
+{{- $stores := include "coordd.storeKinds" . | fromJsonArray }}
+{{- if has "dynamodb" $stores }}
+- name: aws-token
+  projected:
+    sources:
+      - serviceAccountToken: {path: token, audience: sts.amazonaws.com, expirationSeconds: 3600}
+{{- end }}
+{{- if has "azblob" $stores }}
+# The chart projects this token itself, because EKS has no workload identity webhook for Azure.
+- name: azure-token
+  projected:
+    sources:
+      - serviceAccountToken: {path: token, audience: "api://AzureADTokenExchange", expirationSeconds: 3600}
+{{- end }}
+{{- if has "postgres" $stores }}
+- name: postgres
+  secret:
+    secretName: {{ required "arbiter.postgresSecret is required: name the Secret with the password" .Values.arbiter.postgresSecret | quote }}
+    defaultMode: 0440
+{{- end }}
 {{- end }}

@@ -1,5 +1,4 @@
 {{- $members := include "coordd.members" . }}
-{{- $stores := include "coordd.storeKinds" . | fromJsonArray }}
 {{- $trial := .Values.trial.enabled }}
 {{- $address := printf "$(POD_NAME).%s:%d" (include "coordd.domain" .) (int .Values.ports.grpc) }}
 {{- if lt (list (int .Values.ports.grpc) (int .Values.ports.https) (int .Values.ports.metrics) | uniq | len) 3 }}{{ fail "ports.grpc, ports.https and ports.metrics must differ" }}{{ end }}
@@ -15,7 +14,7 @@ metadata:
   name: {{ $members }}
   labels: { {{ include "coordd.memberLabels" . }} }
 spec:
-  replicas: {{ .Values.replicas }}
+  replicas: {{ ternary 0 .Values.replicas .Values.maintenance.enabled }}
   serviceName: {{ .Release.Name }}-members
   # A member may need the others to become ready, so they must start together.
   podManagementPolicy: Parallel
@@ -68,9 +67,6 @@ spec:
             - --insecure
             {{- else }}
             - --policy=/etc/coordd/policy/policy.yaml
-            {{- if not .Values.arbiter.stores }}
-            - --arbiter=dynamodb
-            {{- end }}
             {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
@@ -89,31 +85,7 @@ spec:
             - {name: COORDD_MAX_CLIENTS, value: {{ quote . }}}
             {{- end }}
             {{- end }}
-            {{- with .Values.arbiter }}
-            - {name: COORDD_ARBITER_NAME, value: {{ quote .name }}}
-            {{- if $trial }}
-            - {name: COORDD_ARBITER, value: {{ include "coordd.trialStore" $ | quote }}}
-            {{- else if .stores }}
-            - {name: COORDD_ARBITER, value: {{ join " " .stores | quote }}}
-            {{- else }}
-            - {name: COORDD_ARBITER_TABLE, value: {{ required "arbiter.table is required: set the DynamoDB table's name, or arbiter.stores" .table | quote }}}
-            - {name: COORDD_ARBITER_REGION, value: {{ required "arbiter.region is required: set the table's AWS region" .region | quote }}}
-            - {name: AWS_REGION, value: {{ quote .region }}}
-            {{- end }}
-            {{- if has "dynamodb" $stores }}
-            - {name: AWS_ROLE_ARN, value: {{ required "arbiter.roleArn is required: set the members' IAM role" .roleArn | quote }}}
-            - {name: AWS_ROLE_SESSION_NAME, value: $(POD_NAME)}
-            - {name: AWS_WEB_IDENTITY_TOKEN_FILE, value: /var/run/secrets/aws/token}
-            {{- end }}
-            {{- if has "azblob" $stores }}
-            - {name: AZURE_CLIENT_ID, value: {{ required "arbiter.azure.clientId is required: set the members' Entra identity" .azure.clientId | quote }}}
-            - {name: AZURE_TENANT_ID, value: {{ required "arbiter.azure.tenantId is required: set the identity's tenant" .azure.tenantId | quote }}}
-            - {name: AZURE_FEDERATED_TOKEN_FILE, value: /var/run/secrets/azure/token}
-            {{- end }}
-            {{- end }}
-            {{- range .Values.extraEnv }}
-            - {{ toJson . }}
-            {{- end }}
+            {{- include "coordd.arbiterEnv" . | trim | nindent 12 }}
           ports:
             - {name: grpc, containerPort: {{ .Values.ports.grpc }}}
             - {name: https, containerPort: {{ .Values.ports.https }}}
@@ -140,15 +112,7 @@ spec:
             - {name: tls, mountPath: /etc/coordd/tls, readOnly: true}
             - {name: policy, mountPath: /etc/coordd/policy, readOnly: true}
             {{- end }}
-            {{- if has "dynamodb" $stores }}
-            - {name: aws-token, mountPath: /var/run/secrets/aws, readOnly: true}
-            {{- end }}
-            {{- if has "azblob" $stores }}
-            - {name: azure-token, mountPath: /var/run/secrets/azure, readOnly: true}
-            {{- end }}
-            {{- if has "postgres" $stores }}
-            - {name: postgres, mountPath: /etc/coordd/postgres, readOnly: true}
-            {{- end }}
+            {{- include "coordd.arbiterMounts" . | trim | nindent 12 }}
       volumes:
         {{- if not $trial }}
         - name: tls
@@ -156,25 +120,7 @@ spec:
         - name: policy
           configMap: {name: {{ .Release.Name }}-policy}
         {{- end }}
-        {{- if has "dynamodb" $stores }}
-        - name: aws-token
-          projected:
-            sources:
-              - serviceAccountToken: {path: token, audience: sts.amazonaws.com, expirationSeconds: 3600}
-        {{- end }}
-        {{- if has "azblob" $stores }}
-        # The chart projects this token itself, because EKS has no workload identity webhook for Azure.
-        - name: azure-token
-          projected:
-            sources:
-              - serviceAccountToken: {path: token, audience: "api://AzureADTokenExchange", expirationSeconds: 3600}
-        {{- end }}
-        {{- if has "postgres" $stores }}
-        - name: postgres
-          secret:
-            secretName: {{ required "arbiter.postgresSecret is required: name the Secret with the password" .Values.arbiter.postgresSecret | quote }}
-            defaultMode: 0440
-        {{- end }}
+        {{- include "coordd.arbiterVolumes" . | trim | nindent 8 }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -99,7 +99,6 @@ spec:
           args: [arbiter, init]
           env:
             - {name: COORDD_ARBITER, value: {{ include "coordd.trialStore" . | quote }}}
-            - {name: COORDD_ARBITER_NAME, value: {{ quote .Values.arbiter.name }}}
           {{- include "coordd.commandResources" . | nindent 10 }}
           {{- include "coordd.containerSecurity" . | nindent 10 }}
 {{- end }}

@@ -53,24 +53,12 @@ run "policies" {
         Effect   = "Allow"
         Resource = "arn:aws:dynamodb:eu-central-1:123456789012:table/coordd"
         Action = [
-          "dynamodb:GetItem", "dynamodb:PutItem",
+          "dynamodb:GetItem", "dynamodb:PutItem", "dynamodb:Scan",
           "dynamodb:DescribeContinuousBackups", "dynamodb:DescribeTable", "dynamodb:DescribeTimeToLive",
         ]
       }]
     ])
     error_message = "Each role must only read and write the table's items and read its settings."
-  }
-}
-
-run "replicated" {
-  command = plan
-  variables {
-    replicated = true
-  }
-
-  assert {
-    condition     = alltrue([for p in aws_iam_role_policy.member : contains(one(jsondecode(p.policy).Statement).Action, "dynamodb:Scan")])
-    error_message = "coordd arbiter init, add and remove must be able to list the keys."
   }
 }
 

@@ -28,8 +28,7 @@ provider "azurerm" {
 module "aws" {
   source = "../../aws"
 
-  replicated = var.storage_account_name != null || var.postgres != null
-  namespace  = var.namespace
+  namespace = var.namespace
   clusters = {
     eks = { issuer_url = var.eks_issuer_url, create_oidc_provider = var.create_eks_oidc_provider }
     aks = { issuer_url = var.aks_issuer_url }

@@ -6,15 +6,12 @@ locals {
     var.postgres.private_ca ? "&sslrootcert=/etc/coordd/postgres/ca.crt" : "",
     "&site=${var.postgres.site}",
   ])
-  # One table is passed by its name, which needs fewer round trips than a URL.
-  others = compact([one(module.azure_blob[*].url), local.postgres_url])
-  stores = length(local.others) > 0 ? concat([module.aws.url], local.others) : []
+  stores = compact([module.aws.url, one(module.azure_blob[*].url), local.postgres_url])
 
+  # arbiter.id must come from coordd arbiter init, so that a recreated store cannot pass for the old one.
   arbiter = {
     for cluster, role in module.aws.role_arns : cluster => merge(
-      { roleArn = role },
-      length(local.others) > 0 ? { stores = local.stores } : {},
-      length(local.others) > 0 ? {} : { table = module.aws.table_name, region = module.aws.region },
+      { stores = local.stores, roleArn = role },
       { for blob in module.azure_blob : "azure" => { clientId = blob.client_id, tenantId = blob.tenant_id } },
       var.postgres == null ? {} : { postgresSecret = "coordd-postgres" },
     )
@@ -24,7 +21,7 @@ locals {
 }
 
 output "arbiter_urls" {
-  description = "The URLs of the arbiter's stores, as the members use them. Empty for one table."
+  description = "The URLs of the arbiter's stores, as the members use them."
   value       = local.stores
 }
 

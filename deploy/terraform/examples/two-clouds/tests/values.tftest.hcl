@@ -109,7 +109,7 @@ run "one_table" {
   }
 
   assert {
-    condition     = yamldecode(output.eks_values).arbiter == { table = "coordd", region = "eu-central-1", roleArn = "eks-role" }
+    condition     = yamldecode(output.eks_values).arbiter == { stores = ["dynamodb://coordd?region=eu-central-1&site=aws"], roleArn = "eks-role" }
     error_message = "Wrong values for one table."
   }
 }
