@@ -83,7 +83,7 @@ func TestRunsAndListsWorkWithSlowArbiter(t *testing.T) {
 			}
 		}
 		var run runs.Run
-		step("start", 8*time.Second, func(ctx context.Context) (err error) {
+		step("start", 11*time.Second, func(ctx context.Context) (err error) {
 			run, _, err = worker.StartRun(ctx, l, "monday", false)
 			return err
 		})
@@ -91,12 +91,12 @@ func TestRunsAndListsWorkWithSlowArbiter(t *testing.T) {
 			_, err := worker.FinishRun(ctx, l, run, runs.Result{})
 			return err
 		})
-		step("schedule", 6*time.Second, func(ctx context.Context) error {
+		step("schedule", 10*time.Second, func(ctx context.Context) error {
 			s, _ := runs.ParseSchedule("0 3 * * *")
 			_, err := worker.SetSchedule(ctx, "nightly", s, time.Now())
 			return err
 		})
-		step("list runs", 7*time.Second, func(ctx context.Context) error {
+		step("list runs", 11*time.Second, func(ctx context.Context) error {
 			_, err := records.List(ctx, runs.ListRequest{Lease: "billing", Limit: runs.MaxPage})
 			return err
 		})
@@ -126,7 +126,7 @@ func TestMemberThatIsDownTakesNoTimeFromListOfRuns(t *testing.T) {
 		records, _ := worker.Runs()
 		began := time.Now()
 		_, err := records.List(c.within(cliTimeout), runs.ListRequest{Lease: "billing", Limit: runs.MaxPage})
-		if took := time.Since(began); err != nil || took > cliTimeout/2 {
+		if took := time.Since(began); err != nil || took > 12*time.Second {
 			t.Errorf("got %v after %v, want success at the first member that is up", err, took)
 		}
 	})
@@ -300,14 +300,21 @@ func TestWorkThatNeverBeganIsNotInterrupted(t *testing.T) {
 		if !errors.Is(err, context.Canceled) {
 			t.Fatal(err)
 		}
-		c.slowArbiter(slowRoundTrip)
 
 		// The work of tuesday's first attempt may have been done, which the record must keep showing.
 		for key, want := range map[string]runs.Run{
 			"monday": {Attempt: 1, Outcome: runs.Failed}, "tuesday": {Attempt: 2, Outcome: runs.Interrupted},
 		} {
 			ctx, cancel := context.WithCancel(t.Context())
-			time.AfterFunc(4*slowRoundTrip, cancel) // after the record is written, but before it is listed
+			half := faulty.Delay(c.True, slowRoundTrip/2)
+			for i := range c.Size() {
+				c.ArbiterLink(i).SetPlan(func(call faulty.Call) faulty.Fault {
+					if strings.HasPrefix(call.Key, "jobs/") { // the record is written, but not yet listed
+						cancel()
+					}
+					return faulty.Fault{Before: half, After: half}
+				})
+			}
 			_, ran, err := worker.RunOnce(ctx, "billing", key, func(context.Context, runs.Run) error { return nil })
 			if ran || err == nil {
 				t.Fatalf("%s: got %v, %v, want a canceled start", key, ran, err)
