@@ -128,7 +128,11 @@ func (r *replica) errLocked() error {
 
 // damaged records that the store with the given ID has lost or corrupted a record, and returns the error.
 func (r *replica) damaged(id, key, problem string) error {
-	err := errs.Errorf(nil, "the record of %s %s; run coordd arbiter remove and then add for this store", key, problem)
+	next := "run coordd arbiter remove and then add for this store"
+	if r.only {
+		next = startOver
+	}
+	err := errs.Errorf(nil, "the record of %s %s; %s", key, problem, next)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.marker.Self == id && !r.restored {

@@ -2,9 +2,6 @@ package main
 
 import (
 	"encoding/json"
-	"io"
-	"net/http"
-	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"slices"
@@ -209,20 +206,6 @@ func TestJobSurvivesArbiterAdoption(t *testing.T) {
 	}
 	if got := job.wait(10 * time.Second); got != 0 {
 		t.Errorf("job exited with %d, want 0", got)
-	}
-}
-
-func TestArbiterCheckUsesMemberTimeout(t *testing.T) {
-	silent := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		_, _ = io.Copy(io.Discard, r.Body) // the server detects a disconnect only after reading the body
-		if strings.HasSuffix(r.Header.Get("X-Amz-Target"), ".GetItem") {
-			<-r.Context().Done()
-		}
-	}))
-	defer silent.Close()
-	got := inProcess(t, "arbiter", "check", "--arbiter", table{endpoint: silent.URL, name: "coordd"}.url())
-	if words := "call timed out after 1s"; got.code != cli.ExitUnavailable || !strings.Contains(got.stdout, words) {
-		t.Errorf("got %+v, want code %d and %q", got, cli.ExitUnavailable, words)
 	}
 }
 

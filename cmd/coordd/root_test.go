@@ -11,23 +11,18 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/cmd/coordd/internal/servecmd"
 )
 
-// Safety overrides are the exception. The flags of coordd arbiter share the variables of serve's
-// --arbiter-* flags.
+// Safety overrides are the exception, as are flags whose variable means something else.
 func TestEveryFlagHasEnv(t *testing.T) {
-	serve := servecmd.NewServe().Flags()
 	for _, cmd := range cli.Subcommands(newRoot()) {
 		if cmd.Hidden {
 			continue
 		}
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {
 			name := cli.EnvName(f.Name)
-			if long := "arbiter-" + f.Name; cmd.Parent().Name() == "arbiter" && serve.Lookup(long) != nil {
-				name = cli.EnvName(long)
-			}
 			if slices.Contains([]string{"yes", "now", "force", "holders-stopped"}, f.Name) ||
+				f.Name == "arbiter" && cmd.Name() == "dev" ||
 				f.Name == "cluster-id" && cmd.CommandPath() == "coordd arbiter recover" {
 				if len(f.Annotations[cli.EnvAnnotation]) > 0 || strings.Contains(f.Usage, name) {
 					t.Errorf("%s --%s: got %v and %q, want no variable",
@@ -120,7 +115,7 @@ func TestUsageErrors(t *testing.T) {
 			name: "unexpected argument", args: "version now",
 			want: []string{`unexpected arguments ["now"]; usage: coordd version`},
 		},
-		{name: "init of the default table", args: "arbiter init --arbiter dynamodb://t", want: []string{"or --table"}},
+		{name: "init without stores", args: "arbiter init", want: []string{"no stores", "--arbiter"}},
 		{
 			name: "argument with a secret", args: "arbiter init password=x",
 			want: []string{"unexpected arguments; usage: coordd arbiter init"},
@@ -186,7 +181,7 @@ func TestUsageErrors(t *testing.T) {
 		},
 		{
 			name: "serve in memory without an arbiter", args: "serve --name n1 --memory",
-			want: []string{"--memory requires --arbiter dynamodb://t", "use --data-dir"},
+			want: []string{"--memory requires --arbiter", "use --data-dir"},
 		},
 		{
 			name: "serve in memory and on disk", args: "serve --name n1 --memory --data-dir d --arbiter dynamodb://t",

@@ -15,16 +15,19 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/check"
-	"github.com/coordd/coordd/arbiter/dynamodb"
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
 )
 
+// memberTimeout limits a member's calls at the default authority lease.
+var memberTimeout = authority.CallTimeout(authority.DefaultLease)
+
 // singleLimits rates an only store.
 var singleLimits = check.Limits{
-	Warn:   dynamodb.DefaultTimeout / 4,
-	Reason: fmt.Sprintf("calls time out after %v, including retries", dynamodb.DefaultTimeout),
+	Warn: memberTimeout / 4, Fail: memberTimeout,
+	Reason: fmt.Sprintf("a member's calls time out after %v by default", memberTimeout),
 }
 
 // replicatedLimits rates one store of several.

@@ -180,6 +180,20 @@ func TestArbiterRecoverDamagedRoot(t *testing.T) {
 	s.wantRecovered(v)
 }
 
+func TestArbiterRecoverUnreadableRecord(t *testing.T) {
+	s := newFakeStores(t, 1)
+	v, file := s.claim()
+	r, err := cli.OpenReplica(t.Context(), s.urls[0], nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer cli.CloseStore(r.Store)
+	(&testArbiter{t: t, store: r.Store}).write(authority.RootKey, []byte("not a record"))
+	s.run(cli.ExitUnavailable, "coordd arbiter recover", "show")
+	s.run(0, "Done.", "recover --yes --arbiter-id", v.ID, file)
+	s.wantRecovered(v)
+}
+
 func TestArbiterRecoverWithoutACopy(t *testing.T) {
 	s, v := newFakeStores(t, 1), initView{ID: leases.NewID().String(), Cluster: leases.NewID()}
 	const line = "recover --yes --last-epoch 8 --members n1,n2 --shards 4"

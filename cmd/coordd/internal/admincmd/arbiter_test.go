@@ -12,9 +12,11 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/check"
+	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	leasetable "github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
@@ -204,4 +206,27 @@ func TestArbiterCheckReportsDeletedRegisters(t *testing.T) {
 			t.Errorf("got %+v, want a failure for %s", got, key)
 		}
 	}
+}
+
+type slowStore struct {
+	*arbiter.Memory
+	delay time.Duration
+}
+
+func (slowStore) Settings(context.Context) []check.Finding { return nil }
+
+func (s slowStore) Load(ctx context.Context, key string) (arbiter.Register, error) {
+	time.Sleep(s.delay)
+	return s.Memory.Load(ctx, key)
+}
+
+func TestArbiterCheckUsesMemberTimeout(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		for ms, want := range map[time.Duration]check.Severity{200: check.OK, 300: check.Warning, 1100: check.Failed} {
+			stores := []replicated.Replica{{Store: slowStore{arbiter.NewMemory(), ms * time.Millisecond}, Name: "slow"}}
+			if got := CheckStores(t.Context(), stores, replicated.AnyID).Checks[0]; got.Result != want {
+				t.Errorf("%d ms: got %+v, want %s", ms, got, want)
+			}
+		}
+	})
 }

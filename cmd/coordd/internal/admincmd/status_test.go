@@ -218,7 +218,7 @@ func arbiterStatus(change func(*coorddv1.ClusterStatus)) *coorddv1.StatusRespons
 		Authority: &coorddv1.Authority{
 			Mode: "raft", Epoch: 7, RaftEpoch: 7, Group: "101112131415161718191a1b1c1d1e1f", Owner: "n2", OwnerTerm: 3,
 			Sequence: 4321, TakeoverCandidates: []string{"n1", "n2"}, TtlCeilingMs: 30000, LeaseMs: 10000,
-			MaxClockDrift: 0.01,
+			MaxClockDrift:     0.01,
 			WindowRemainingMs: 7200, WindowSource: "arbiter",
 			Arbiter: &coorddv1.ArbiterHealth{
 				Store: "DynamoDB table coordd in eu-central-1", Reachable: true, RoundTripUs: 4100,
