@@ -51,16 +51,20 @@ var components = []struct{ packages, mayImport patterns }{
 		"arbiter/blob arbiter/dynamodb arbiter/postgres arbiter/replicated",
 		apiTypes + "arbiter/check arbiter/internal/remote internal/hedge",
 	},
+	{
+		"arbiter/setup",
+		apiTypes + "arbiter/replicated internal/protocol/authority internal/protocol/registers internal/state/runstore",
+	},
 	{"internal/hedge internal/state/arbiterqueue", "arbiter"},
 	{"internal/state/runstore", apiTypes + "internal/state/arbiterqueue"},
 	{
-		"arbiter/... vclock/... internal/protocol/holder internal/protocol/floors node/internal/gossip " +
+		"arbiter/... vclock/... internal/protocol/holder node/internal/gossip " +
 			"cmd/coordd/internal/locktable", apiTypes,
 	},
 	{"internal/protocol/delegation", apiTypes + "leases/table internal/protocol/holder"},
 	{
 		"internal/protocol/registers",
-		apiTypes + "leases/table internal/protocol/authority internal/protocol/floors internal/protocol/proof",
+		apiTypes + "leases/table internal/protocol/authority internal/protocol/proof",
 	},
 	{"fsm" + engines, apiTypes + "internal/protocol/proof leases/table"},
 	{"internal/health", "leases arbiter internal/protocol/authority transport/api/coordd/v1"},
@@ -74,11 +78,11 @@ var components = []struct{ packages, mayImport patterns }{
 			"node/internal/await node/internal/metrics",
 	},
 	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
-		internal/protocol/delegation internal/protocol/floors internal/state/arbiterqueue
+		internal/protocol/delegation internal/state/arbiterqueue
 		node/internal/gossip internal/health internal/hedge internal/identity internal/state/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/state/runstore`},
 	{
 		drills, apiTypes + drills +
-			"arbiter/replicated client node transport transport/api/... internal/protocol/authority",
+			"arbiter/replicated arbiter/setup client node transport transport/api/... internal/protocol/authority",
 	},
 	{"cmd/... examples/...", apiTypes + engines + drills + `cmd/... client node fsm leases/table
 		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki`},
@@ -106,6 +110,7 @@ var libraries = map[patterns]patterns{
 	"go.yaml.in/...":                               "cmd/... client internal/configfile transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
 	"golang.org/x/...": "arbiter/replicated leases/clock internal/hostaddr internal/identity " +
+		"internal/protocol/registers " +
 		"internal/state/runstore internal/mux leases node transport/auth transport/server cmd/...",
 	"google.golang.org/...": "transport/... node/... cmd/coordd/internal/drill/... " +
 		"cmd/coordd/internal/cli cmd/coordd/internal/admincmd",

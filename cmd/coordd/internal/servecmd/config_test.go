@@ -37,7 +37,7 @@ func example(t *testing.T, f *pflag.Flag) (yaml, want string) {
 		return "[10.0.0.1:1, \"10.0.0.2:2\"]", "10.0.0.1:1,10.0.0.2:2"
 	case "@domain=site,...":
 		return `["@b=azure", "@a=aws"]`, "@a=aws,@b=azure"
-	case "none|dynamodb|URL...":
+	case cli.URLListType:
 		return `["dynamodb://a?site=x,y", "dynamodb://b"]`, "dynamodb://a?site=x,y dynamodb://b"
 	case "host:port|off":
 		return "off", "off"
