@@ -126,7 +126,7 @@ func TestClusterGuide(t *testing.T) {
 			workstation.waitFor(status, " leader  ")
 		}
 	}
-	workstation.waitFor(status, "HEALTHY", survives, "aws-2", "azure-1", "azure-2")
+	workstation.waitFor(status, "HEALTHY", survives, "\naws-2 ", "\nazure-1 ", "\nazure-2 ")
 	last.run("coordd status --config azure-2/coordd.yaml")
 	last.run("coordd arbiter show --config azure-2/coordd.yaml")
 	if p := workstation.start(initialize + " --output-dir other"); p.wait(changeTimeout) != cli.ExitUsage ||

@@ -113,8 +113,8 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 		}
 	}
 	for _, name := range o.dir.unlisted("member", s.members) {
-		v.warn("%s is no longer listed; run coordd remove %[1]s, add member:%[1]s to revoked under policy, and delete %s",
-			name, o.dir.path("members", name))
+		v.warn("%s is no longer listed; run coordd remove %[1]s, add member:%[1]s to revoked under policy, "+
+			"and delete %s", name, o.dir.path("members", name))
 	}
 	for _, name := range o.dir.unlisted("client", s.clients) {
 		v.warn("%s is no longer listed, and the policy has lost its rule; delete %s", name, o.dir.path("clients", name))
@@ -152,7 +152,8 @@ func survival(s spec) *coorddv1.Survival {
 	var stores []*coorddv1.ArbiterHealth
 	for _, r := range s.stores {
 		provider := r.Store.(cli.Store).Health().Provider
-		stores = append(stores, &coorddv1.ArbiterHealth{Store: r.Name, Site: r.Site, Provider: provider, Reachable: true})
+		stores = append(stores,
+			&coorddv1.ArbiterHealth{Store: r.Name, Site: r.Site, Provider: provider, Reachable: true})
 	}
 	return health.PlannedSurvival(members, stores)
 }

@@ -87,7 +87,8 @@ func readSpec(ctx context.Context, name string, saved state) (spec, error) {
 		p.store(ctx, &n)
 	}
 	if !extra.IsZero() {
-		p.decode(&extra, "", fields{"issuers": &p.policy.Issuers, "rules": &p.policy.Rules, "revoked": &p.policy.Revoked})
+		p.decode(&extra, "",
+			fields{"issuers": &p.policy.Issuers, "rules": &p.policy.Rules, "revoked": &p.policy.Revoked})
 	}
 	for _, n := range clients {
 		p.client(&n)
