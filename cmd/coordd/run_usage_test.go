@@ -9,6 +9,12 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 )
 
+func TestRunReadsConfigAfterName(t *testing.T) {
+	t.Setenv("COORDD_CONFIG", "overridden.yaml")
+	file := tempFile(t, "cert: c.pem\n")
+	wantFailure(t, inProcess(t, "run", "job", "--config", file, "--", "true"), cli.ExitUsage, "--cert is from "+file)
+}
+
 func TestRunDirUsage(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "file")
 	if err := os.WriteFile(file, nil, 0o600); err != nil {

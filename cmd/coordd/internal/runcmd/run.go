@@ -20,7 +20,12 @@ import (
 
 // NewRun returns the run command.
 func NewRun() *cobra.Command {
-	var o runOptions
+	var (
+		o       runOptions
+		name    string
+		argv    []string
+		badArgs error
+	)
 	cmd := &cobra.Command{
 		Use:   "run NAME [flags] [--] COMMAND [ARGUMENT...]",
 		Short: "Run a command while holding a lease",
@@ -39,13 +44,17 @@ fencing token in COORDD_FENCING_TOKEN. Pass that to the stores it writes to.`,
   coordd run --checkpoint-dir ./state import -- ./import.sh`,
 		DisableFlagsInUseLine: true,
 		ValidArgsFunction:     completeRun,
-		RunE: func(cmd *cobra.Command, args []string) error {
-			name, argv, err := splitArgs(cmd.Flags(), args)
+		// All flags must be parsed before the environment and --config fill in the rest.
+		Args: func(cmd *cobra.Command, args []string) error {
+			name, argv, badArgs = splitArgs(cmd.Flags(), args)
+			return nil
+		},
+		RunE: func(cmd *cobra.Command, _ []string) error {
 			if help, _ := cmd.Flags().GetBool("help"); help {
 				return cmd.Help()
 			}
-			if err != nil {
-				return cli.Usagef("%w (see 'coordd run --help')", cli.FlagError(cmd, err))
+			if badArgs != nil {
+				return cli.Usagef("%w (see 'coordd run --help')", cli.FlagError(cmd, badArgs))
 			}
 			if err := o.validate(name, cmd.Flags().Changed); err != nil {
 				return err
@@ -113,10 +122,7 @@ func splitArgs(fs *pflag.FlagSet, args []string) (name string, argv []string, er
 	name, argv = args[0], args[1:]
 	switch {
 	case fs.ArgsLenAtDash() != 0: // no -- has ended the flags yet
-		if err := fs.ParseAll(argv, func(f *pflag.Flag, value string) error {
-			delete(f.Annotations, cli.SourceAnnotation) // it overrides the variable
-			return fs.Set(f.Name, value)
-		}); err != nil {
+		if err := fs.Parse(argv); err != nil {
 			return "", nil, err
 		}
 		argv = fs.Args()
