@@ -55,11 +55,12 @@ byte losses, accepted;    /* accepted counts the losses before the last resume *
 
 inline read() {
   atomic {
-#ifndef M_DAMAGED
-    !damaged;
-#endif
-#ifndef M_NOROOT
+#if defined(M_DAMAGED)
     !rootLost;
+#elif defined(M_NOROOT)
+    !damaged;
+#else
+    !damaged && !rootLost;
 #endif
     o = outcome; t = token; n = number; s = stamp; v = version
   }
