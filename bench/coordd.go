@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/coordd/coordd/arbiter/dynamodb"
+	storeset "github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/bench/internal/harness"
 	"github.com/coordd/coordd/client"
@@ -42,12 +43,12 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 	if err != nil {
 		return err
 	}
-	stores := []replicated.Replica{{Store: opened, Name: opened.Health().Store}}
-	info, err := setup.Init(ctx, stores, setup.Settings{}, replicated.Options{})
+	stores := []storeset.Replica{{Store: opened, Name: opened.Health().Store}}
+	info, err := setup.Init(ctx, stores, setup.Settings{}, storeset.Options{})
 	if err != nil {
 		return err
 	}
-	store := replicated.New(info.ID, stores, nil)
+	store := storeset.New(info.ID, stores, nil)
 	b.onClose(store.Close)
 	common := []string{
 		"serve", "--http", "off", "--arbiter", "dynamodb://coordd?region=local&endpoint=" + table.URL,
