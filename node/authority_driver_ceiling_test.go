@@ -21,7 +21,10 @@ func TestTimeoutsUseAuthorityLeaseFromRoot(t *testing.T) {
 		n := &env{clock: clock.NewRuntime(), ctx: t.Context(), log: slog.New(slog.DiscardHandler)}
 		n.metrics = newMetrics(n.clock, n.log, nil)
 		a := &authorityDriver{
-			env: n, wake: make(chan struct{}, 1), changed: make(chan struct{}), machine: authority.New(authority.Config{}),
+			env:     n,
+			wake:    make(chan struct{}, 1),
+			changed: make(chan struct{}),
+			machine: authority.New(authority.Config{}),
 			store: registers.NewStore(registers.Config{
 				Store:   setup.Memory(setup.Settings{Lease: 10 * time.Second}),
 				Cluster: func() (leases.ID, bool) { return leases.ID{}, false },

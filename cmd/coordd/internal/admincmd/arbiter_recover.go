@@ -81,7 +81,11 @@ func (o *recoverOptions) validate() error {
 		return cli.Usagef("invalid --cluster-id %q: want 32 hexadecimal digits", o.cluster)
 	}
 	s := o.settings
-	o.known.Params, o.known.CeilingMs = authority.NewParams(s.Lease, s.MinGracePeriod, s.Shards), o.maxTTL.Milliseconds()
+	o.known.Params, o.known.CeilingMs = authority.NewParams(
+		s.Lease,
+		s.MinGracePeriod,
+		s.Shards,
+	), o.maxTTL.Milliseconds()
 	return cmp.Or(s.Validate(), o.store.RequireID())
 }
 
