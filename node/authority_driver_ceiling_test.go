@@ -21,9 +21,7 @@ func TestTimeoutsUseAuthorityLeaseFromRoot(t *testing.T) {
 		n := &env{clock: clock.NewRuntime(), ctx: t.Context(), log: slog.New(slog.DiscardHandler)}
 		n.metrics = newMetrics(n.clock, n.log, nil)
 		a := &authorityDriver{
-			env:     n,
-			wake:    make(chan struct{}, 1),
-			changed: make(chan struct{}),
+			env: n, wake: make(chan struct{}, 1), changed: make(chan struct{}),
 			machine: authority.New(authority.Config{}),
 			store: registers.NewStore(registers.Config{
 				Store:   setup.Memory(setup.Settings{Lease: 10 * time.Second}),

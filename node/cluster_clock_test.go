@@ -28,21 +28,13 @@ type skewedCluster struct {
 func startSkewed(t *testing.T, offsets ...time.Duration) skewedCluster {
 	s := skewedCluster{offsets: make([]atomic.Int64, len(offsets))}
 	s.set(offsets...)
-	s.secured = startSecured(
-		t,
-		len(offsets),
-		allowCerts,
-		withArbiter(setup.Memory(setup.Settings{})),
-		func(cfg *node.Config) {
-			offset := &s.offsets[len(s.configs)]
-			nodehook.Set(
-				cfg,
-				nodehook.Hooks{Now: func() time.Time { return time.Now().Add(time.Duration(offset.Load())) }},
-			)
-			cfg.Metrics = nil
-			s.configs = append(s.configs, *cfg)
-		},
-	)
+	table := setup.Memory(setup.Settings{})
+	s.secured = startSecured(t, len(offsets), allowCerts, withArbiter(table), func(cfg *node.Config) {
+		offset := &s.offsets[len(s.configs)]
+		nodehook.Set(cfg, nodehook.Hooks{Now: func() time.Time { return time.Now().Add(time.Duration(offset.Load())) }})
+		cfg.Metrics = nil
+		s.configs = append(s.configs, *cfg)
+	})
 	return s
 }
 

@@ -33,12 +33,8 @@ func TestOnlyMemberDetectsARestoreAfterItRestarts(t *testing.T) {
 			awaitWrites()
 			stop(t, n)
 			if path := filepath.Join(cfg.DataDir, "arbiter.json"); damaged { // a wrong floor would stop the cluster
-				data := bytes.Replace(
-					must(os.ReadFile(path)),
-					[]byte(`"floors":{"root":`),
-					[]byte(`"floors":{"root":9`),
-					1,
-				)
+				data := bytes.Replace(must(os.ReadFile(path)),
+					[]byte(`"floors":{"root":`), []byte(`"floors":{"root":9`), 1)
 				must(0, os.WriteFile(path, data, 0o600))
 			} else {
 				backup.Restore(table, "")

@@ -252,10 +252,8 @@ func TestWaitReady(t *testing.T) {
 		t.Error("a closed node is ready, or has another error")
 	}
 
-	n := start(
-		t,
-		node.Config{Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Arbiter: setup.Memory(setup.Settings{})},
-	)
+	table := setup.Memory(setup.Settings{})
+	n := start(t, node.Config{Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Arbiter: table})
 	if err := n.WaitReady(t.Context()); err != nil {
 		t.Fatal(err)
 	}

@@ -306,6 +306,7 @@ func TestWorkThatNeverBeganIsNotInterrupted(t *testing.T) {
 			"monday": {Attempt: 1, Outcome: runs.Failed}, "tuesday": {Attempt: 2, Outcome: runs.Interrupted},
 		} {
 			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
 			half := faulty.Delay(c.True, slowRoundTrip/2)
 			for i := range c.Size() {
 				c.ArbiterLink(i).SetPlan(func(call faulty.Call) faulty.Fault {

@@ -97,6 +97,7 @@ func TestNodesThatCannotJoinAreReportedUntilTheyStopOrJoin(t *testing.T) {
 func TestMemberThatAcceptsNoPeersReportsTheServingView(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		c := New(t, TwoSites())
+		c.waitSynced()
 		silent := (c.Leader() + 1) % c.Size()
 		c.blockInbound(c.Net.Filter, silent)
 		time.Sleep(15 * time.Second)

@@ -105,13 +105,9 @@ const (
 // NewParams returns Params in which the defaults replace zero values.
 func NewParams(lease, minGrace time.Duration, shards leases.Shards) Params {
 	return Params{
-		LeaseMs: cmp.Or(
-			lease,
-			DefaultLease,
-		).Milliseconds(),
+		LeaseMs:       cmp.Or(lease, DefaultLease).Milliseconds(),
 		MinGraceMs:    cmp.Or(minGrace, DefaultCeiling).Milliseconds(),
-		MaxClockDrift: leases.MaxClockDrift,
-		Hash:          leases.ShardHash,
+		MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
 		Shards: leases.Shards{
 			Count: cmp.Or(shards.Count, leases.DefaultShards), Bytes: cmp.Or(shards.Bytes, leases.DefaultShardBytes),
 		},

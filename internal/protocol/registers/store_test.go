@@ -118,13 +118,7 @@ func TestRestoredShardStaysLostUntilARecoveryFinishes(t *testing.T) {
 
 func TestRecoveryStartsFromTheNewestCopy(t *testing.T) {
 	unclaimed := Initial(leases.ID{3}, params)[rootKey]
-	known := authority.Root{
-		Cluster:    leases.ID{1},
-		Epoch:      7,
-		Candidates: []string{"n1"},
-		Params:     params,
-		CeilingMs:  1000,
-	}
+	known := authority.Root{Cluster: leases.ID{1}, Epoch: 7, Candidates: []string{"a"}, Params: params, CeilingMs: 1000}
 	for name, tt := range map[string]struct {
 		copies [][]byte
 		known  authority.Root

@@ -80,13 +80,9 @@ func (o *recoverOptions) validate() error {
 	case o.cluster != "" && o.known.Cluster.UnmarshalText([]byte(o.cluster)) != nil:
 		return cli.Usagef("invalid --cluster-id %q: want 32 hexadecimal digits", o.cluster)
 	}
-	s := o.settings
-	o.known.Params, o.known.CeilingMs = authority.NewParams(
-		s.Lease,
-		s.MinGracePeriod,
-		s.Shards,
-	), o.maxTTL.Milliseconds()
-	return cmp.Or(s.Validate(), o.store.RequireID())
+	o.known.Params = authority.NewParams(o.settings.Lease, o.settings.MinGracePeriod, o.settings.Shards)
+	o.known.CeilingMs = o.maxTTL.Milliseconds()
+	return cmp.Or(o.settings.Validate(), o.store.RequireID())
 }
 
 func (o *recoverOptions) run(cmd *cobra.Command, files []string) error {

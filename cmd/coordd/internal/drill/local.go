@@ -58,10 +58,8 @@ func (r *runner) bootstrap(ctx context.Context, threeStores bool) (err error) {
 			localSites[0], localSites[1], storeSite)
 		stores = nil
 		for _, site := range append(localSites[:], storeSite) {
-			stores = append(
-				stores,
-				replicated.Replica{Store: arbiter.NewMemory(), Name: "memory at " + site, Site: site},
-			)
+			stores = append(stores,
+				replicated.Replica{Store: arbiter.NewMemory(), Name: "memory at " + site, Site: site})
 		}
 	}
 	if r.stores, err = subject.NewStores(ctx, stores, r.cfg.name, settings); err != nil {
