@@ -98,7 +98,7 @@ var (
 	// ErrNoStore means that the store's table or container does not exist. The error also matches
 	// ErrUnreachable or ErrUnknown.
 	ErrNoStore = errs.Errorf(nil, "the table or container does not exist; check its URL, or run coordd arbiter init "+
-		"for a new arbiter, add for one lost store of several, and recover if more were lost")
+		"for a new arbiter, add for one lost store of several, and recover after any other loss")
 	// ErrNotRegister means that another program wrote the data under a key. The error also matches
 	// ErrUnreachable or ErrUnknown.
 	ErrNotRegister = errors.New("not a register")

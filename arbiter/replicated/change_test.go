@@ -215,6 +215,13 @@ func TestInterruptedChangeCanBeRepeated(t *testing.T) {
 	}{
 		"init":    {nil, []int{a, b, c}, nil, all},
 		"recover": {[]int{a, b, c}, []int{a, b, c}, func(l *lab) { l.sites[a].wipe(); l.sites[b].wipe() }, rebuild},
+		"recover with a stale store": {[]int{a, b, c}, []int{a, b, c}, func(l *lab) {
+			for _, sites := range [][]int{{a, b, c}, {b, c}} {
+				s := l.client(sites...)
+				l.must(l.put(s, "k", map[int]string{3: "stale", 2: "value"}[len(sites)]))
+				s.Wait()
+			}
+		}, rebuild},
 		"add":     {[]int{a, b}, []int{a, b, c}, nil, add},
 		"replace": {[]int{a, b, c}, []int{a, b, c}, func(l *lab) { l.sites[c].wipe() }, add},
 		"remove": {[]int{a, b}, []int{b}, nil, func(ctx context.Context, r []Replica) error {

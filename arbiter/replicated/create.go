@@ -123,11 +123,11 @@ func Recover(ctx context.Context, replicas []Replica, o Options) error {
 	}
 	// The remaining stores form a set of their own first. Otherwise empty ones could outvote them.
 	next := marker{Arbiter: c.ID, Generation: c.last.Generation + 1, Members: c.membersOf(set)}
-	if err = c.markAll(ctx, set, next); err == nil {
-		err = c.rewriteAll(ctx, set)
-	}
-	for i := 0; i < len(rest) && err == nil; i++ {
-		err = c.apply(ctx, slices.Concat(set, rest[:i+1]))
+	// The change is unfinished, so that a repeated call keeps the stores that do not have this marker yet.
+	next.Earlier = [][]member{next.Members}
+	err = c.markAll(ctx, set, next)
+	for i := 0; i <= len(rest) && err == nil; i++ {
+		err = c.apply(ctx, slices.Concat(set, rest[:i]))
 	}
 	return err
 }

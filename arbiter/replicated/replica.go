@@ -132,7 +132,7 @@ func (r *replica) damaged(id, key, problem string) error {
 	if r.only {
 		next = startOver
 	}
-	err := errs.Errorf(nil, "the record of %s %s; %s", key, problem, next)
+	err := errs.Errorf(errLostRecord, "the record of %s %s; %s", key, problem, next)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.marker.Self == id && !r.restored {
