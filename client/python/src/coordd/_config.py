@@ -61,10 +61,10 @@ def load_settings(path: str | None, arguments: dict[str, str]) -> dict[str, str]
     settings = dict.fromkeys(KEYS, "") | (read_file(path) if path else {})
     variables = {k: v for k in KEYS if (v := os.environ.get("COORDD_" + k.upper().replace("-", "_")))}
     for layer in variables, arguments:
-        # One kind of credentials overrides the other.
-        if layer.get("cert"):
-            settings["auth-token-file"] = ""
-        if layer.get("auth-token-file"):
-            settings["cert"] = settings["key"] = ""
         settings |= layer
+        # One kind of credentials overrides the other.
+        if layer.get("cert") and "auth-token-file" not in layer:
+            settings["auth-token-file"] = ""
+        elif layer.get("auth-token-file") and "cert" not in layer and settings["cert"]:
+            settings["cert"] = settings["key"] = ""
     return settings
