@@ -18,8 +18,9 @@ type memberLog struct {
 	unreachable []string // names, oldest first
 }
 
-// update follows each round of probes.
-func (l *memberLog) update(g *group, dir *directory.Directory) {
+// update follows each round of probes. It judges only the addresses that were probed, because the responses may have
+// named further members.
+func (l *memberLog) update(g *group, dir *directory.Directory, probed map[string]bool) {
 	live, _ := dir.LiveNames("", leases.ID{})
 	for _, name := range live {
 		if i := slices.Index(l.unreachable, name); i >= 0 {
@@ -29,7 +30,8 @@ func (l *memberLog) update(g *group, dir *directory.Directory) {
 	}
 	for _, s := range g.Servers() {
 		name := identity.NameOf(string(s.ID))
-		if e, ok := dir.Get(string(s.ID)); ok && !slices.Contains(live, name) && !slices.Contains(l.unreachable, name) {
+		e, ok := dir.Get(string(s.ID))
+		if ok && probed[e.Address] && !slices.Contains(live, name) && !slices.Contains(l.unreachable, name) {
 			l.unreachable = append(l.unreachable[max(0, len(l.unreachable)-MaxMembers):], name) // some never return
 			l.log.Warn("member is unreachable", "member", name, "site", e.Site, "address", e.Address)
 		}

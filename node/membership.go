@@ -229,8 +229,7 @@ func (ms *membership) run() {
 		began, pause := ms.clock.Now(), ms.cfg.ElectionTimeout
 		if g := ms.local.raftGroup(); g != nil {
 			commit := g.Raft.CommitIndex()
-			ms.prober.probeMembers(g)
-			changes.update(g, ms.dir)
+			changes.update(g, ms.dir, ms.prober.probeMembers(g))
 			ms.timeOfDay.refresh()
 			ms.prober.persistMembers(g)
 			ms.negotiateLevel(g)

@@ -70,7 +70,8 @@ func (pr *prober) recheck() {
 	probes.Wait()
 }
 
-func (pr *prober) probeMembers(g *group) {
+// probeMembers sends Hello to every known member, and returns the addresses that it tried.
+func (pr *prober) probeMembers(g *group) map[string]bool {
 	addresses := map[string]bool{}
 	_, leader := g.Raft.LeaderWithID()
 	if leader == "" { // all addresses may have changed
@@ -106,6 +107,7 @@ func (pr *prober) probeMembers(g *group) {
 		})
 	}
 	probes.Wait()
+	return addresses
 }
 
 // hello exchanges node information with the node at an address.

@@ -114,6 +114,11 @@ func TestSiteLossInStatusAndLog(t *testing.T) {
 		}
 		c := New(t, cfg)
 		time.Sleep(10 * time.Second)
+		for name, log := range logs {
+			if strings.Contains(log.String(), "member is unreachable") {
+				t.Errorf("%s reports a loss in a healthy cluster:\n%s", name, log.String())
+			}
+		}
 		lost, other := c.LeaderSite()
 		survivor := c.NodesAt(other)[0]
 		before := logs[c.Host(survivor)].String()
