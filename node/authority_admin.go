@@ -64,7 +64,7 @@ func (ad *authorityAdmin) Handover(ctx context.Context, to string) (AuthorityCha
 		<-pause
 		return change, err
 	}
-	defer time.AfterFunc(a.lease(), cancel).Stop() // a member may never follow
+	defer time.AfterFunc(a.durations().OutageTimeout, cancel).Stop() // a member may never follow
 	change.Took = <-pause
 	return change, nil
 }
@@ -91,12 +91,12 @@ func (ad *authorityAdmin) handover(ctx context.Context, before authority.Root, t
 		}
 	case string(authority.Raft):
 		var blocked error
-		wait := 3 * a.lease() // allows for a member that has just died or reconnected
+		wait := a.durations().PartitionWait // allows for a member that has just died or reconnected
 		if deadline, ok := ctx.Deadline(); ok {
 			wait = min(wait, time.Until(deadline)/2) // report a partition before the caller times out
 		}
 		giveUp := ad.clock.Now().Add(wait)
-		a.update(func(m *authority.Machine, _ clock.Instant) { m.RetryFailback() })
+		a.update(func(m *authority.Machine, _ clock.Instant) { m.RequestFailback() })
 		err := a.waitUntil(ctx, func(m *authority.Machine, now clock.Instant) bool {
 			root, _, _ := m.Root()
 			if root.Mode == authority.Fallback && m.Unpin() {
@@ -188,7 +188,7 @@ func (ad *authorityAdmin) Takeover(ctx context.Context) (AuthorityChange, error)
 		return AuthorityChange{}, await.Unknown(ctx)
 	case root.Epoch == before && version == from:
 		return AuthorityChange{}, errs.Errorf(leases.ErrUnknownOutcome,
-			"%v: cannot update the root register within four authority leases; "+
+			"%v: cannot update the root register in time; "+
 				"check that the takeover candidates are still down, then try again", leases.ErrUnknownOutcome)
 	case root.Epoch == before:
 		return AuthorityChange{}, &leases.UnavailableError{
@@ -210,7 +210,7 @@ func (ad *authorityAdmin) checkHandover(ctx context.Context, root authority.Root
 	var held []*leases.Lease
 	ad.fsm.View(func(t *table.Table) { held = slices.Collect(t.All()) })
 	cfg := ad.driver.fallbackConfig(root)
-	cfg.Timeout = ad.driver.timeout() // the probe must not delay the writes that keep the window open
+	cfg.Timeout = ad.driver.durations().RequestTimeout // the probe must not delay the writes that keep the window open
 	cfg.Key = scratchKey
 	if err := fallback.CheckCapacity(ctx, cfg, len(root.Members), held); err != nil {
 		return err

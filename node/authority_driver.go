@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/fallback"
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/registers"
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
@@ -42,7 +43,7 @@ type authorityDriver struct {
 	runsPaused  atomic.Bool   // see AuthorityStatus.RunsPaused
 	resumed     atomic.Uint32 // the epoch of the last recovery whose pause an operator has ended
 	active      atomic.Bool   // see inUse
-	rootLease   atomic.Int64  // see lease
+	rootLease   atomic.Int64  // see durations
 
 	shards atomic.Pointer[fallback.Replicator] // nil unless this node serves in fallback mode
 
@@ -66,21 +67,16 @@ type authorityDriver struct {
 	ceiling ceiling
 }
 
-// lease returns the authority lease from the root register, or the default until the register has been read.
-func (a *authorityDriver) lease() time.Duration {
-	return cmp.Or(time.Duration(a.rootLease.Load()), authority.DefaultLease)
+// durations returns the polling intervals and timeouts. They are for the default authority lease until the root
+// register has been read.
+func (a *authorityDriver) durations() timing.Durations {
+	lease := cmp.Or(time.Duration(a.rootLease.Load()), authority.DefaultLease)
+	return timing.NewDurations(lease, a.cfg.ElectionTimeout)
 }
-
-// timeout is the time limit for one promise request.
-func (a *authorityDriver) timeout() time.Duration { return authority.CallTimeout(a.lease()) }
-
-// callTimeout is the time limit for one arbiter call. A call may take several round trips, or queue at the arbiter
-// while the shards are in use (V19).
-func (a *authorityDriver) callTimeout() time.Duration { return 3 * a.timeout() }
 
 // callContext returns the context for one arbiter call.
 func (a *authorityDriver) callContext() (context.Context, context.CancelFunc) {
-	limit := a.callTimeout()
+	limit := a.durations().CallTimeout
 	return context.WithTimeoutCause(a.ctx, limit, fmt.Errorf("the arbiter did not respond within %v", limit))
 }
 
@@ -90,7 +86,7 @@ func (a *authorityDriver) init() {
 	a.wake, a.changed = make(chan struct{}, 1), make(chan struct{})
 	a.writes = &registers.WriteMonitor{
 		Store: a.clientCalls.Observe(a.cfg.Arbiter), Clock: a.clock,
-		Tolerance: func() time.Duration { return a.lease() / 2 },
+		Tolerance: func() time.Duration { return a.durations().StallTimeout },
 	}
 	a.store = registers.NewStore(registers.Config{
 		Store: a.writes, Rules: a.cfg.hooks.Rules,
@@ -102,8 +98,9 @@ func (a *authorityDriver) newMachine() *authority.Machine {
 	return authority.New(authority.Config{
 		Name: a.cfg.Name, Cluster: a.local.identity().Cluster, RebootstrapAfter: a.cfg.RebootstrapAfter,
 		Rules: a.cfg.hooks.Rules, Build: a.build, IDPrefix: a.local.identity().IDPrefix(),
-		Nonce:    func() [16]byte { return arbiter.NewNonce() },
-		ProofKey: cmp.Or(a.local.identity().ProofKey, proof.NewKey()),
+		ElectionTimeout: a.cfg.ElectionTimeout,
+		Nonce:           func() [16]byte { return arbiter.NewNonce() },
+		ProofKey:        cmp.Or(a.local.identity().ProofKey, proof.NewKey()),
 	})
 }
 

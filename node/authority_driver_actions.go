@@ -84,7 +84,7 @@ func (a *authorityDriver) survey(action authority.Survey) error {
 	log.Debug("surveying the voters' logs to end the grace period early", "voters", len(action.Voters),
 		"needed", survey.Needed(len(action.Voters)))
 	found, err := surveyor.Collect(ctx, surveyor.Config{
-		Cluster: root.Cluster, Self: self, Voters: action.Voters, Timeout: 2 * a.lease(), Clock: a.clock,
+		Cluster: root.Cluster, Self: self, Voters: action.Voters, Timeout: a.durations().SurveyTimeout, Clock: a.clock,
 		Rules: a.cfg.hooks.Rules, Log: log,
 		Local: func() (survey.Response, error) { return a.local.readLog(root.Cluster, self) },
 		Dial:  a.dir.DialID,
@@ -121,7 +121,7 @@ func (a *authorityDriver) stabilizeVoters(ctx context.Context, g *group) {
 
 // requestPromises requests a promise from every candidate and voter, including this node.
 func (a *authorityDriver) requestPromises(action authority.RequestPromises) {
-	ctx, cancel := context.WithTimeout(a.ctx, a.timeout())
+	ctx, cancel := context.WithTimeout(a.ctx, a.durations().RequestTimeout)
 	defer cancel()
 	results := make(chan func(*authority.Machine, clock.Instant), len(action.Names))
 	for _, name := range action.Names {
@@ -205,7 +205,7 @@ func (a *authorityDriver) transferLeadership(action authority.TransferLeadership
 
 func (a *authorityDriver) fallbackConfig(root authority.Root) fallback.Config {
 	return fallback.Config{
-		Store: a.store, Shards: root.Params.Shards, Clock: a.clock, By: a.cfg.Name, Timeout: a.callTimeout(),
+		Store: a.store, Shards: root.Params.Shards, Clock: a.clock, By: a.cfg.Name, Timeout: a.durations().CallTimeout,
 		Rules: a.cfg.hooks.Rules, Log: a.log, NameQuota: a.cfg.Policy.QuotaOf, CallerQuota: server.QuotaOf,
 		Peers: fallbackPeers{a}, Congested: a.clientCalls.Yield,
 		Key:      authority.ShardKey,
@@ -266,7 +266,7 @@ func (a *authorityDriver) raiseEpoch(r *leaderTerm, action authority.RaiseEpoch)
 
 // drain stops serving before a handover and waits for proposed ops to be applied (S9).
 func (a *authorityDriver) drain(r *leaderTerm) error {
-	limit := a.lease() / 2
+	limit := a.durations().StallTimeout
 	ctx, cancel := context.WithTimeoutCause(r.ctx, limit,
 		fmt.Errorf("the Raft group did not apply pending ops within %v", limit))
 	defer cancel()

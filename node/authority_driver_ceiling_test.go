@@ -28,7 +28,7 @@ func TestTimeoutsUseAuthorityLeaseFromRoot(t *testing.T) {
 				Cluster: func() (leases.ID, bool) { return leases.ID{}, false },
 			}),
 		}
-		a.writes = &registers.WriteMonitor{Tolerance: a.lease}
+		a.writes = &registers.WriteMonitor{Tolerance: func() time.Duration { return time.Minute }}
 		a.load()
 		from := n.clock.Now()
 		err := a.waitForTTL(t.Context(), &leaderTerm{ctx: t.Context()}, time.Minute)

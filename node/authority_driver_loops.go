@@ -11,10 +11,10 @@ import (
 	"github.com/coordd/coordd/internal/state/runstore"
 )
 
-// scanShards reads one shard per authority lease, so that status reports a lost one before a takeover
+// scanShards reads one shard after another, so that status reports a lost one before a takeover
 // needs it. Only the owner does so.
 func (a *authorityDriver) scanShards() {
-	for next := rand.Uint32(); a.ctx.Err() == nil; a.pause(a.lease()) {
+	for next := rand.Uint32(); a.ctx.Err() == nil; a.pause(a.durations().BackgroundInterval) {
 		root, known := a.root()
 		if !known || root.Owner.Node != a.cfg.Name || a.err() != nil || a.store.Err() != nil {
 			continue
@@ -117,7 +117,7 @@ const idleProbeInterval = time.Minute
 // probeWrites keeps a.writes and the health of the stores current while the node has nothing else to write.
 // Only a write shows that a store has recovered from a failed write.
 func (a *authorityDriver) probeWrites() {
-	for warned := false; a.ctx.Err() == nil; a.pause(a.lease() / 5) {
+	for warned := false; a.ctx.Err() == nil; a.pause(a.durations().CheckInterval) {
 		if err := a.writes.Err(); err != nil && !warned && !a.unreachable.Load() {
 			warned = true
 			a.log.Warn("cannot write to the arbiter; one more failure may interrupt service", "err", err)
@@ -128,7 +128,7 @@ func (a *authorityDriver) probeWrites() {
 		root, known := a.root()
 		interval := idleProbeInterval
 		if failed, _ := failedStores(a.cfg.Arbiter); len(failed) > 0 || root.Mode == authority.Fallback {
-			interval = a.lease()
+			interval = a.durations().BackgroundInterval
 		}
 		if known && a.err() == nil && !a.unreachable.Load() && !a.writes.Succeeded(interval) {
 			a.probe()
@@ -138,7 +138,7 @@ func (a *authorityDriver) probeWrites() {
 
 // watchPause keeps a.runsPaused and a.resumed current. It reads the arbiter only during a pause.
 func (a *authorityDriver) watchPause() {
-	for ; a.ctx.Err() == nil; a.pause(a.lease() / 5) {
+	for ; a.ctx.Err() == nil; a.pause(a.durations().CheckInterval) {
 		if root, _ := a.root(); root.RunsLost != a.resumed.Load() {
 			ctx, cancel := a.callContext()
 			paused, err := runstore.Paused(ctx, a.cfg.Arbiter, root.RunsLost)

@@ -23,6 +23,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/directory"
+	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/tokens"
 )
 
@@ -111,10 +112,14 @@ func (a *authorityDriver) nodeState() authority.NodeState {
 	var counter uint32
 	a.fsm.View(func(t *table.Table) { f.Epoch, counter = t.Epoch(), t.Counter() })
 	f.Alive, f.HasLeader = a.dir.LiveNames(self.Name, root.Group)
+	if shards := a.shards.Load(); shards != nil {
+		f.UnrenewedLeases = shards.HasUnrenewed()
+	}
 	if g == nil {
 		return f
 	}
 	f.Group = self.Group
+	f.QuorumLost = a.quorumLost(g.Servers())
 	if _, id := g.Raft.LeaderWithID(); id != "" && self.Group == root.Group {
 		f.HasLeader = true
 	}
@@ -138,6 +143,17 @@ func (a *authorityDriver) nodeState() authority.NodeState {
 		f.Adoption, f.Ceiling = shards, a.local.longestTTL()
 	}
 	return f
+}
+
+// quorumLost reports whether at least half of the voters do not respond to this node.
+func (a *authorityDriver) quorumLost(servers []raft.Server) bool {
+	lost := 0
+	for _, s := range servers {
+		if s.Suffrage == raft.Voter && a.dir.Unresponsive(string(s.ID)) {
+			lost++
+		}
+	}
+	return lost > 0 && 2*lost >= raftgroup.Voters(servers)
 }
 
 // rootMembers returns the members that the root register should list, and the server IDs that it should
@@ -197,6 +213,7 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 			slices.Clone(root.History)
 		s.WindowRemaining, s.windowSource = m.Window(now, term)
 		s.Partitioned, s.RebootstrapWait, s.FailbackWait = m.Partitioned(), m.RebootstrapWait(), m.FailbackWait()
+		s.HolderWait = m.HolderWait(now)
 		s.GraceRemaining = m.GraceRemaining(now)
 		s.Arbiter = arbiter.Health{Store: "memory", Reachable: m.ArbiterReachable(now)}
 	})
@@ -224,7 +241,7 @@ func (a *authorityDriver) checkRestartable() error {
 		down = m.ArbiterDown(now)
 		_, _, read = m.Root()
 	})
-	if down || a.writes.ErrAfter(a.lease()) != nil {
+	if down || a.writes.ErrAfter(a.durations().OutageTimeout) != nil {
 		return errs.Errorf(leases.ErrUnavailable,
 			"%s cannot use the arbiter, so stopping any member may stop the cluster; run coordd arbiter check",
 			a.cfg.Name)

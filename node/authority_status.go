@@ -37,6 +37,7 @@ type AuthorityStatus struct {
 	Partitioned     []string       // unreachable members whose heartbeats at the arbiter advance
 	RebootstrapWait string         // why no new Raft group forms; set in fallback mode without a leader
 	FailbackWait    string         // why the last attempt to fail back failed; set in fallback mode
+	HolderWait      time.Duration  // how much longer the failback may wait for leases to be renewed or expire
 	RunsPaused      bool           // a recovery of the arbiter has paused all runs and restores
 	Arbiter         arbiter.Health // lists at least one store
 	ShardUsage      []uint32       // bytes of leases in each shard
@@ -86,7 +87,7 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 		LeaseMs: uint32(r.Params.LeaseMs), MaxClockDrift: r.Params.MaxClockDrift,
 		WindowRemainingMs: uint32(s.WindowRemaining.Milliseconds()), WindowSource: string(s.windowSource),
 		Partitioned: s.Partitioned, RebootstrapWait: s.RebootstrapWait, FailbackWait: s.FailbackWait,
-		Arbiter: healthProto(s.Arbiter), RunsPaused: s.RunsPaused,
+		Arbiter: healthProto(s.Arbiter), RunsPaused: s.RunsPaused, HolderWaitMs: uint32(s.HolderWait.Milliseconds()),
 		Shards: &coorddv1.Shards{Count: r.Params.Shards.Count, Bytes: r.Params.Shards.Bytes},
 	}
 	if !r.Group.IsZero() {

@@ -22,6 +22,7 @@ import (
 	"github.com/coordd/coordd/internal/admission"
 	"github.com/coordd/coordd/internal/hostaddr"
 	"github.com/coordd/coordd/internal/nodehook"
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
@@ -36,7 +37,7 @@ import (
 
 // Defaults and limits for Config.
 const (
-	DefaultElectionTimeout = time.Second
+	DefaultElectionTimeout = timing.DefaultElectionTimeout
 	MinElectionTimeout     = 100 * time.Millisecond
 	MaxElectionTimeout     = 10 * time.Second
 
@@ -90,7 +91,8 @@ type Config struct {
 	// FirstEpoch is the initial epoch of a cluster that this node bootstraps (default 1). It must
 	// exceed the last epoch of any earlier cluster that issued tokens for the same resources.
 	FirstEpoch uint32
-	// ElectionTimeout is how long a node waits for a leader (default 1 s).
+	// ElectionTimeout is how long a candidate waits for votes (default 1 s). A follower becomes a candidate
+	// if the leader is silent for half of it. A lower value also shortens the arbiter's polls and timeouts.
 	ElectionTimeout time.Duration
 
 	// TLS secures client and member connections. If it is nil, Listen and HTTP must be loopback

@@ -78,12 +78,12 @@ func (k *floorKeeper) load() {
 	}
 }
 
-// saveLoop saves a snapshot once per authority lease, after a change of the epoch, and when the node stops.
+// saveLoop saves a snapshot at every fifth check, after a change of the epoch, and when the node stops.
 func (k *floorKeeper) saveLoop() {
 	var saved []byte
 	var epoch uint32
 	for round, failed, stopped := 1, false, !k.persistent(); !stopped; round++ {
-		k.pause(k.driver.lease() / 5)
+		k.pause(k.driver.durations().CheckInterval)
 		stopped = k.ctx.Err() != nil
 		root, known := k.driver.root()
 		if !known || !stopped && round%5 != 0 && root.Epoch == epoch {
@@ -103,10 +103,10 @@ func (k *floorKeeper) saveLoop() {
 	}
 }
 
-// copyLoop copies the other members' floors five times per authority lease, until the node stops.
+// copyLoop keeps copying the other members' floors until the node stops.
 func (k *floorKeeper) copyLoop() {
 	_ = k.driver.waitUntil(k.ctx, func(m *authority.Machine, _ clock.Instant) bool { return m.Version() > 0 })
-	for caughtUp := false; k.ctx.Err() == nil; k.pause(k.driver.lease() / 5) {
+	for caughtUp := false; k.ctx.Err() == nil; k.pause(k.driver.durations().CheckInterval) {
 		addresses := k.driver.peerAddresses()
 		for _, m := range k.dir.Members() {
 			addresses = append(addresses, m.Address)

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/authority"
@@ -35,9 +36,11 @@ type joinReport struct {
 	expires clock.Instant
 }
 
-// run sends or receives reports once per authority lease, until the node stops.
+func (j *joinReports) interval() time.Duration { return j.driver.durations().BackgroundInterval }
+
+// run sends or receives reports until the node stops.
 func (j *joinReports) run() {
-	for j.pause(j.driver.lease()); j.ctx.Err() == nil; j.pause(j.driver.lease()) {
+	for j.pause(j.interval()); j.ctx.Err() == nil; j.pause(j.interval()) {
 		root, known := j.driver.root()
 		switch g := j.local.raftGroup(); {
 		case !known || g == nil || j.driver.err() != nil:
@@ -66,7 +69,7 @@ func (j *joinReports) receive(root authority.Root, reports map[string]joinReport
 	now := j.clock.Now()
 	for name, r := range reports {
 		if _, known := j.received[name]; known || len(j.received) < MaxMembers {
-			r.expires = now.Add(4 * root.Params.Lease())
+			r.expires = now.Add(4 * j.interval())
 			j.received[name] = r
 		}
 	}

@@ -136,7 +136,7 @@ func (mgr *lessorManager) serveWindow(ctx context.Context, r *leaderTerm, opened
 		})
 		switch {
 		case handingOver: // let proposed ops finish
-			remaining = a.timeout()
+			remaining = a.durations().RequestTimeout
 		case le.Draining() && remaining > 0: // the handover failed, and a drained lessor cannot be reused
 			cancel(&leases.UnavailableError{Reason: "handover failed, so the leader is resuming service"})
 			return

@@ -102,7 +102,7 @@ func (ms *membership) removeFormer(ctx context.Context, id string) error {
 // tells that member to stop (H3).
 func (ms *membership) awaitRemovalRecord(ctx context.Context, id string) error {
 	ms.driver.notify()
-	ctx, cancel := context.WithTimeoutCause(ctx, 2*ms.driver.lease(),
+	ctx, cancel := context.WithTimeoutCause(ctx, ms.driver.durations().RemovalTimeout,
 		errors.New("the arbiter has not recorded the removal; run the command again"))
 	defer cancel()
 	err := ms.driver.waitUntil(ctx, func(m *authority.Machine, _ clock.Instant) bool {
@@ -360,7 +360,7 @@ func (ms *membership) changeVoters(ctx context.Context, change func() raft.Index
 	if a := ms.driver; ms.driver.inUse() {
 		a.update(func(*authority.Machine, clock.Instant) { a.changingVoters = true })
 		defer a.update(func(*authority.Machine, clock.Instant) { a.changingVoters = false })
-		wait, cancel := context.WithTimeout(ctx, a.lease()/2)
+		wait, cancel := context.WithTimeout(ctx, a.durations().StallTimeout)
 		defer cancel()
 		if a.waitUntil(wait, func(m *authority.Machine, _ clock.Instant) bool { return m.MayChangeVoters() }) != nil {
 			return errs.Errorf(leases.ErrUnavailable,

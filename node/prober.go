@@ -102,6 +102,7 @@ func (pr *prober) probeMembers(g *group) map[string]bool {
 			if err == nil {
 				pr.recordPeers(resp)
 			} else {
+				pr.dir.RecordFailedProbe(a)
 				pr.log.Debug("no response", "from", a, "err", err)
 			}
 		})

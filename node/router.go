@@ -94,7 +94,7 @@ func (r *router) recovery() admission.Recovery {
 }
 
 // othersHaveLeader reports whether a peer still has a leader, although this node has had none for the time alone.
-// A follower needs up to three election timeouts to notice a crash, and its response may take another.
+// A follower needs up to 1.5 election timeouts to notice a crash, or longer under load, and its response may be late.
 func (r *router) othersHaveLeader(alone time.Duration) bool {
 	noticed := r.clock.Now().Add(4*r.cfg.ElectionTimeout - alone)
 	return slices.ContainsFunc(r.dir.Reachable(), func(p directory.Peer) bool {

@@ -14,15 +14,12 @@ import (
 	"github.com/coordd/coordd/internal/testing/tier"
 )
 
-// Timing of the test clusters that have an arbiter.
-const (
-	testAuthorityLease = 2 * time.Second
-	testGracePeriod    = 3 * time.Second
-)
+// testGracePeriod is that of the test clusters that have an arbiter.
+const testGracePeriod = 3 * time.Second
 
 // quickSettings are the flags of arbiter init that shorten a takeover.
 var quickSettings = []string{
-	"--shards", "8", "--authority-lease", testAuthorityLease.String(), "--min-grace-period", testGracePeriod.String(),
+	"--shards", "8", "--min-grace-period", testGracePeriod.String(),
 }
 
 // table locates a test's arbiter.

@@ -127,6 +127,9 @@ func (v view) verdict() *coorddv1.Verdict {
 	case a.GetFailbackWait() != "":
 		problems.add("in fallback mode, and failback is postponed: "+a.FailbackWait,
 			cmp.Or(a.FailbackNextStep, checkArbiter))
+	case a.GetHolderWaitMs() > 0:
+		problems.add("in fallback mode until each lease from before the takeover is renewed or has expired",
+			fmt.Sprintf("wait up to %ds for the automatic failback", (a.HolderWaitMs+999)/1000))
 	case a != nil && v.mode() == authority.Fallback:
 		problems.add("in fallback mode, so every lease depends on the arbiter", v.failbackStep())
 	case len(problems) == 0:

@@ -278,7 +278,7 @@ func TestHandoverIsRefusedIfArbiterIsTooSlow(t *testing.T) {
 			!strings.Contains(err.Error(), "requests per second") {
 			l.Violationf("got %v, want a refusal that names the request rate", err)
 		}
-		time.Sleep(2 * authority.DefaultLease)
+		time.Sleep(2 * defaults.OutageTimeout)
 		if root := l.Root(); root.Epoch != before {
 			l.Violationf("the cluster moved to epoch %d (%s)", root.Epoch, root.Mode)
 		}
@@ -376,7 +376,7 @@ func testOverload(t *testing.T, throttle bool) {
 		if granted, refused := stop(); granted == 0 || refused == 0 {
 			l.Violationf("%d acquires were granted and %d refused, want some of each", granted, refused)
 		}
-		if u.rootWait >= authority.CallTimeout(authority.DefaultLease) {
+		if u.rootWait >= defaults.RequestTimeout {
 			l.Violationf("a request for the root register waited %v", u.rootWait)
 		}
 	})

@@ -210,7 +210,7 @@ func TestDelegateKeepsGrantingThroughTakeoverAndFailback(t *testing.T) {
 		lost, other := c.LeaderSite()
 		local := ClientConfig{Site: other, Nodes: c.NodesAt(other)}
 		job, k := c.StartJob("@jobs/42", local), c.Client("worker", local)
-		time.Sleep(c.between(authority.DefaultLease, 2*authority.DefaultLease))
+		time.Sleep(c.between(defaults.OutageTimeout, 2*defaults.OutageTimeout))
 		c.IsolateSite(lost)
 		for began := time.Now(); time.Since(began) < time.Minute; time.Sleep(100 * time.Millisecond) {
 			h, err := k.TryAcquire(c.within(50*time.Millisecond), "@jobs/other")

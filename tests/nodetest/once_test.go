@@ -11,7 +11,6 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/faulty"
-	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
@@ -52,7 +51,7 @@ func TestRunRecordsSurviveTheLossOfEveryMember(t *testing.T) {
 			}
 		}
 		nothing := func() {}
-		time.Sleep(2 * authority.DefaultLease)
+		time.Sleep(2 * defaults.OutageTimeout)
 
 		c.CutArbiter(0, 1, 2, 3)
 		once("monday", 20*time.Second, false, leases.ErrUnavailable, nothing)
@@ -61,7 +60,7 @@ func TestRunRecordsSurviveTheLossOfEveryMember(t *testing.T) {
 		once("monday", time.Minute, true, nil, nothing)
 		c.HealArbiter()
 		once("canceled", time.Minute, true, context.Canceled, func() { cancel() })
-		time.Sleep(2 * authority.DefaultLease)
+		time.Sleep(2 * defaults.OutageTimeout)
 
 		once("tuesday", time.Minute, true, nil, func() { c.KillSite(lost) })
 		once("wednesday", time.Minute, true, nil, nothing)
@@ -154,7 +153,7 @@ func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
 			once("tuesday", false, runs.ErrPaused)
 			wantStatus := func(paused bool) {
 				t.Helper()
-				time.Sleep(authority.DefaultLease)
+				time.Sleep(defaults.OutageTimeout)
 				for i := range c.Size() {
 					if got := c.Node(i).Status().Authority.RunsPaused; got != paused {
 						t.Errorf("%s lost: node %d reports paused runs = %v", lost, i, got)

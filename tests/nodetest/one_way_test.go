@@ -95,7 +95,7 @@ func TestLeaderIsNotIgnoredWithoutAWritableArbiter(t *testing.T) {
 				if c.failWrites("", faulty.Unreachable); !readable {
 					c.CutArbiter(0, 1, 2, 3)
 				}
-				time.Sleep(2 * authority.DefaultLease)
+				time.Sleep(2 * defaults.OutageTimeout)
 				for _, i := range c.NodesAt(other) {
 					c.Net.Filter(c.Host(i), c.Host(leader))
 					c.Net.Break(c.Host(i), c.Host(leader))

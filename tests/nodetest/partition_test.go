@@ -164,7 +164,7 @@ func TestArbiterOutageAfterFollowerDeath(t *testing.T) {
 				load, dead := c.startSiteLoad(site), c.NodesAt(other)[0]
 				listed := func() bool { return slices.Contains(c.Root().Candidates, c.Host(dead)) }
 				serve := func(desc string) {
-					end := time.Now().Add(3 * authority.DefaultLease)
+					end := time.Now().Add(3 * defaults.OutageTimeout)
 					load.grantUntil(desc, time.Second, func() bool { return time.Now().After(end) })
 				}
 				c.Crash(dead)
@@ -174,7 +174,7 @@ func TestArbiterOutageAfterFollowerDeath(t *testing.T) {
 					leader := c.Leader()
 					c.Stop(leader)
 					c.Restart(leader)
-					time.Sleep(2 * authority.DefaultLease)
+					time.Sleep(2 * defaults.OutageTimeout)
 				}
 				c.CutArbiter(0, 1, 2, 3)
 				serve("served without the arbiter")
@@ -184,15 +184,15 @@ func TestArbiterOutageAfterFollowerDeath(t *testing.T) {
 				load.grantUntil("the follower is a candidate", time.Second, listed)
 
 				// The stopped leader may have taken over, so a new one needs the arbiter once (S4).
-				time.Sleep(authority.DefaultLease) // a new incarnation must become a voter first
+				time.Sleep(defaults.OutageTimeout) // a new incarnation must become a voter first
 				c.CutArbiter(0, 1, 2, 3)
 				c.Stop(c.Leader())
-				time.Sleep(authority.DefaultLease)
+				time.Sleep(defaults.OutageTimeout)
 				if i, ok := c.Serving(); ok {
 					c.Violationf("%s serves without having reached the arbiter in its term", c.Host(i))
 				}
 				c.HealArbiter()
-				c.t.Logf("a new leader grants %v after the arbiter returns", load.grant(authority.DefaultLease))
+				c.t.Logf("a new leader grants %v after the arbiter returns", load.grant(defaults.OutageTimeout))
 			}})
 		})
 	}
@@ -208,7 +208,7 @@ func TestJobsSurviveElectionDuringArbiterOutage(t *testing.T) {
 		"read-only": func(c *Cluster) { c.failWrites("", faulty.Throttled) },
 		"hanging writes": func(c *Cluster) {
 			c.failWrites("", faulty.Late)
-			time.Sleep(2 * authority.DefaultLease) // until members have noticed, one may send a takeover (V30)
+			time.Sleep(2 * defaults.OutageTimeout) // until members have noticed, one may send a takeover (V30)
 		},
 		"silent": func(c *Cluster) {
 			for i := range c.Size() {
@@ -258,7 +258,7 @@ func TestInheritedWindowAdmitsNodesAndDomains(t *testing.T) {
 	cfg.Arbiter.MinGracePeriod = leases.DefaultTTL
 	explore(t, scenario{config: cfg, cost: 10, run: func(c *Cluster) {
 		jobs := []*Job{c.StartJob("job", ClientConfig{}), c.StartJob("@old/job", ClientConfig{})}
-		time.Sleep(authority.DefaultLease)
+		time.Sleep(defaults.OutageTimeout)
 		c.failWrites("", faulty.Throttled)
 		leader := c.Leader()
 		c.Pause(leader)
@@ -274,7 +274,7 @@ func TestInheritedWindowAdmitsNodesAndDomains(t *testing.T) {
 
 func TestHealthyClusterSendsNoHeartbeats(t *testing.T) {
 	explore(t, scenario{config: TwoSites(), cost: 10, run: func(c *Cluster) {
-		time.Sleep(authority.DefaultLease)
+		time.Sleep(defaults.OutageTimeout)
 		var calls atomic.Int64
 		for i := range c.Size() {
 			c.ArbiterLink(i).SetPlan(func(call faulty.Call) faulty.Fault {
@@ -284,7 +284,7 @@ func TestHealthyClusterSendsNoHeartbeats(t *testing.T) {
 				return faulty.Fault{}
 			})
 		}
-		if time.Sleep(2 * authority.DefaultLease); calls.Load() > 0 {
+		if time.Sleep(2 * defaults.OutageTimeout); calls.Load() > 0 {
 			c.Violationf("got %d heartbeat requests, want none", calls.Load())
 		}
 	}})

@@ -16,6 +16,9 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
+// defaults holds the polling intervals and timeouts of a member with the default settings.
+var defaults = timing.NewDurations(authority.DefaultLease, timing.DefaultElectionTimeout)
+
 // grantBound is the longest time from the loss of a site until a free name is granted.
 const grantBound = 10 * time.Second
 
@@ -49,7 +52,7 @@ func (s siteLoss) run(c *Cluster) {
 		lost, other = other, lost
 	}
 	survivor := func() ClientConfig { return ClientConfig{Site: other, Nodes: c.Rand.Perm(c.Size())} }
-	time.Sleep(c.between(authority.DefaultLease, 2*authority.DefaultLease))
+	time.Sleep(c.between(defaults.OutageTimeout, 2*defaults.OutageTimeout))
 	if s.longTTL {
 		c.mustAcquire("long", "long", leases.MaxTTL).Release(context.Background())
 	}
@@ -67,7 +70,7 @@ func (s siteLoss) run(c *Cluster) {
 	for i := range 8 {
 		name := fmt.Sprint("free", i)
 		newcomers = append(newcomers,
-			c.timeGrant(c.Client(name, survivor()), name, time.Duration(i+1)*authority.DefaultLease/8))
+			c.timeGrant(c.Client(name, survivor()), name, time.Duration(i+1)*defaults.OutageTimeout/8))
 	}
 
 	fault := time.Now()

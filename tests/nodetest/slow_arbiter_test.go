@@ -48,11 +48,11 @@ func inBothModes(t *testing.T, test func(*testing.T, *Cluster)) {
 			bubble.Test(t, func(t *testing.T) {
 				c := New(t, slowArbiterConfig())
 				c.mustAcquire("other", "raises-the-ceiling", client.DefaultTTL)
-				time.Sleep(2 * authority.DefaultLease)
+				time.Sleep(2 * defaults.OutageTimeout)
 				if mode == authority.Fallback {
 					c.Partition([]string{"n1", "n2"}, []string{"n3", "n4"})
 					c.WaitMode(mode)
-					time.Sleep(2 * authority.DefaultLease)
+					time.Sleep(2 * defaults.OutageTimeout)
 				}
 				test(t, c)
 			})
@@ -318,7 +318,7 @@ func TestStatusWarnsOfSlowArbiter(t *testing.T) {
 	large(t)
 	bubble.Test(t, func(t *testing.T) {
 		c := New(t, slowArbiterConfig())
-		time.Sleep(2 * authority.DefaultLease)
+		time.Sleep(2 * defaults.OutageTimeout)
 		warns := func() bool {
 			return slices.ContainsFunc(c.verdict().Problems, func(p *coorddv1.Problem) bool {
 				return strings.Contains(p.Cause, "round trip to the arbiter")

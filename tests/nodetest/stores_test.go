@@ -69,7 +69,7 @@ func TestJobsSurviveTheLossOfAnyProvider(t *testing.T) {
 				} else if !tt.leader {
 					lost, other = other, lost
 				}
-				time.Sleep(c.between(authority.DefaultLease, 2*authority.DefaultLease))
+				time.Sleep(c.between(defaults.OutageTimeout, 2*defaults.OutageTimeout))
 				jobs, index := c.startJobs(other, 8), int(lost[0]-'a')
 				free := c.timeGrant(c.Client("new", ClientConfig{Site: other, Nodes: c.Rand.Perm(c.Size())}),
 					"free", time.Second)
@@ -115,7 +115,7 @@ func TestFollowerNoticesThatAStoreAcceptsWritesAgain(t *testing.T) {
 	scenario{config: ThreeClouds(), run: func(c *Cluster) {
 		_, site := c.LeaderSite()
 		follower, store := c.Node(c.NodesAt(site)[0]), c.Store(2)
-		time.Sleep(2 * authority.DefaultLease)
+		time.Sleep(2 * defaults.OutageTimeout)
 		probing := make(chan struct{})
 		silence := func(_ arbiter.Store, call faulty.Call) {
 			if strings.HasSuffix(call.Key, "scratch/"+follower.Status().Node) && store.Observe.Swap(nil) != nil {
@@ -129,7 +129,7 @@ func TestFollowerNoticesThatAStoreAcceptsWritesAgain(t *testing.T) {
 		store.SetFault(nil)
 		health := func() arbiter.Health { return follower.Status().Authority.Arbiter.Stores[2] }
 		c.eventually("the write times out", func() bool { return health().Errors > 0 })
-		time.Sleep(2 * authority.DefaultLease)
+		time.Sleep(2 * defaults.OutageTimeout)
 		c.expect("the store's health", health().Err, nil)
 	}}.verify(t, 1)
 }

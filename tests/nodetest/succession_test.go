@@ -60,7 +60,7 @@ func flap(fail func(c *Cluster, site string)) scenario {
 	return scenario{config: distantClouds(), cost: 3, run: func(c *Cluster) {
 		lost, other := c.LeaderSite()
 		jobs, before := c.startJobs(other, 20), c.Root().Owner
-		time.Sleep(c.between(0, authority.DefaultLease))
+		time.Sleep(c.between(0, defaults.OutageTimeout))
 		fail(c, lost)
 		time.Sleep(c.between(3*time.Second, 5*time.Second))
 		c.restoreProvider(lost)
@@ -76,7 +76,7 @@ func rapidFlaps() scenario {
 	return scenario{config: ThreeClouds(), cost: 3, run: func(c *Cluster) {
 		lost, other := c.LeaderSite()
 		jobs := c.startJobs(other, 10)
-		time.Sleep(c.between(0, authority.DefaultLease))
+		time.Sleep(c.between(0, defaults.OutageTimeout))
 		for range 4 {
 			c.loseProvider(lost)
 			time.Sleep(c.between(time.Second, 3*time.Second))
@@ -131,9 +131,9 @@ func TestJobsSurviveFailuresInQuickSuccession(t *testing.T) {
 	}
 }
 
-func TestFullWindowAfterAnInterruptionEndsJobs(t *testing.T) {
+func TestFlapEndsJobsIfTakeoverWaitsForAnElection(t *testing.T) {
 	large(t)
-	requireViolation(t, flap((*Cluster).loseProvider), rules.WindowShort, 0)
+	requireViolation(t, flap((*Cluster).loseProvider), rules.TakeoverQuorumLost, 0)
 }
 
 // limitRate makes a store serve one call at a time, and perSecond calls per second on average.
@@ -157,7 +157,7 @@ func TestJobsSurviveASurveyOnBusyStores(t *testing.T) {
 	explore(t, scenario{config: ThreeClouds(), run: func(c *Cluster) {
 		lost, other := c.LeaderSite()
 		jobs := c.startJobs(other, 20)
-		time.Sleep(c.between(0, authority.DefaultLease))
+		time.Sleep(c.between(0, defaults.OutageTimeout))
 		for i := range c.stores {
 			c.Store(i).limitRate(60)
 		}
@@ -180,16 +180,16 @@ func TestLeaderStaysWhileArbiterIsReadOnly(t *testing.T) {
 			explore(t, scenario{config: TwoSites(), cost: 3, oneStore: true, run: func(c *Cluster) {
 				site, other := c.LeaderSite()
 				jobs, leader, follower := c.startJobs(site, 4), c.Leader(), c.NodesAt(other)[0]
-				time.Sleep(authority.DefaultLease)
+				time.Sleep(defaults.OutageTimeout)
 				c.failWrites(prefix, faulty.Throttled)
 				for range 3 {
-					time.Sleep(authority.DefaultLease / 2)
+					time.Sleep(defaults.OutageTimeout / 2)
 					for _, to := range []string{"", c.Host(follower)} {
 						c.expect("transfer to "+to, c.transferLeadership(leader, to), leases.ErrUnavailable)
 					}
 				}
 				c.Partition(c.nodes(follower), c.others(follower))
-				time.Sleep(3 * authority.DefaultLease / 2)
+				time.Sleep(3 * defaults.OutageTimeout / 2)
 				c.HealAll()
 				c.checkSurvivors(jobs)
 				c.HealArbiter()
@@ -209,7 +209,7 @@ func TestLeaderThatCannotWriteIsReplaced(t *testing.T) {
 		},
 		"only its writes of the root register hang": func(c *Cluster, leader, follower int) {
 			c.failWrites(authority.RootKey, faulty.LostRequest, leader)
-			time.Sleep(2 * authority.DefaultLease)
+			time.Sleep(2 * defaults.OutageTimeout)
 			c.Crash(follower)
 		},
 		"the others get no responses": func(c *Cluster, leader, follower int) {
@@ -234,7 +234,7 @@ func TestLeaderThatCannotWriteIsReplaced(t *testing.T) {
 				site, other := c.LeaderSite()
 				jobs, leader := c.startJobs(site, 4), c.Leader()
 				fail(c, leader, c.NodesAt(other)[0])
-				time.Sleep(2 * authority.DefaultLease)
+				time.Sleep(2 * defaults.OutageTimeout)
 				if c.checkSurvivors(jobs); c.Leader() == leader {
 					c.Violationf("%s still leads", c.Host(leader))
 				}

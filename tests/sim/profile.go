@@ -21,10 +21,13 @@ type Profile struct {
 	Leases     []time.Duration // choices for the authority lease
 	TTLs       []float64       // in authority leases
 	DomainTTLs []float64       // in authority leases; nil disables delegation
-	Members    bool            // nodes advertise their addresses in the root register
-	Names      int             // number of lease names; 0 means all
-	Bump       uint32          // grants per epoch before a bump
-	Raise      uint32          // if not 0, an operator raises the epoch by this much instead
+
+	// ElectionTimeout sets the nodes' polls and timeouts. 0 means a fifth of the authority lease.
+	ElectionTimeout time.Duration
+	Members         bool   // nodes advertise their addresses in the root register
+	Names           int    // number of lease names; 0 means all
+	Bump            uint32 // grants per epoch before a bump
+	Raise           uint32 // if not 0, an operator raises the epoch by this much instead
 
 	// Per-message fault probabilities.
 	Lose         float64 // a client message is dropped
@@ -44,7 +47,8 @@ func mixed() Profile {
 	p := Profile{
 		Name: "mixed", Steps: 220, Gap: 1.0 / 6, FaultTime: 1,
 		Nodes: []int{3, 3, 4}, Leases: []time.Duration{2 * time.Second, 4 * time.Second, 10 * time.Second},
-		TTLs: []float64{0.5, 1, 1.5, 2.5, 4}, Bump: 8,
+		ElectionTimeout: time.Second,
+		TTLs:            []float64{0.5, 1, 1.5, 2.5, 4}, Bump: 8,
 		Lose: 0.01, Duplicate: 0.02, Misroute: 0.05, LateMessage: 0.01, Late: 0.01, LoseResponse: 0.01,
 		SlowBatch: 0.01, Lateness: 3,
 		LoseSurvey: 0.8,

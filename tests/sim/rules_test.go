@@ -4,7 +4,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/internal/testing/race"
 )
 
@@ -20,15 +22,20 @@ type ruleCase struct {
 
 // schedule is either a script or a profile for random schedules.
 type schedule struct {
-	script  func(*Sim)
-	lease   time.Duration // authority lease for a script; 0 means 10s
-	spare   bool          // add a fourth node without starting it
-	four    bool          // add a fourth voter
-	profile string
-	seed    uint64 // known to break the invariant
+	script   func(*Sim)
+	lease    time.Duration // authority lease for a script; 0 means 10s
+	election time.Duration // see Profile.ElectionTimeout
+	spare    bool          // add a fourth node without starting it
+	four     bool          // add a fourth voter
+	profile  string
+	seed     uint64 // known to break the invariant
 }
 
 func scripted(script func(*Sim)) schedule { return schedule{script: script} }
+
+func defaultTimings(script func(*Sim)) schedule {
+	return schedule{script: script, lease: authority.DefaultLease, election: timing.DefaultElectionTimeout}
+}
 
 func fourVoters(script func(*Sim)) schedule { return schedule{script: script, four: true} }
 
@@ -68,8 +75,6 @@ var ruleCases = []ruleCase{
 	{"WindowBarrier", "S6", rules.WindowBarrier, "I2", scripted(windowBarrier), nil},
 	{"WindowTerm", "S7", rules.WindowTerm, "I2", scripted(windowTerm), nil},
 	{"WindowDeadlines", "W4", rules.WindowDeadlines, "I2", scripted(windowDeadlines), nil},
-	{"WindowCovers", "S89", rules.WindowCovers, "I1", scripted(windowCovers), nil},
-	{"WindowCandidates", "S90", rules.WindowCandidates, "I1", schedule{script: windowCandidates, spare: true}, nil},
 	// Without a window, the leader would neither acknowledge nor confirm the grant.
 	{
 		"WindowPropose", "S39", rules.WindowPropose, "I2", scripted(windowPropose),
@@ -181,9 +186,11 @@ var ruleCases = []ruleCase{
 	{"FailbackVerify", "V20", rules.FailbackVerify, "live", scripted(failbackVerify), nil},
 	{"ImportLimit", "V21", rules.ImportLimit, "live", scripted(importStalls), nil},
 	{"FailbackBackoff", "V22", rules.FailbackBackoff, "live", scripted(importStalls), nil},
-	{"WindowShort", "V23", rules.WindowShort, "live", scripted(windowShort), nil},
 	{"FailbackSettles", "V24", rules.FailbackSettles, "live", scripted(failbackSettles), nil},
 	{"TakeoverUnstable", "V25", rules.TakeoverUnstable, "live", scripted(takeoverUnstable), nil},
+	{"TakeoverElection", "V33", rules.TakeoverElection, "live", defaultTimings(takeoverElection), nil},
+	{"TakeoverQuorumLost", "V34", rules.TakeoverQuorumLost, "live", defaultTimings(takeoverQuorumLost), nil},
+	{"FailbackHolders", "V35", rules.FailbackHolders, "live", fourVoters(failbackHolders), nil},
 	{"Resume", "V7", rules.Resume, "live", scripted(resume), nil},
 	{"RecognizeWrite", "V7", rules.RecognizeWrite, "live", scripted(recognizeWrite), []rules.Rule{rules.Survey}},
 	{"PendingGroupCleared", "S60", rules.PendingGroupCleared, "live", scripted(pendingGroupCleared), nil},
@@ -209,6 +216,7 @@ func (n *ruleCase) config(set rules.Set, seed uint64) Config {
 	}
 	p := quiet(lease, nodes)
 	p.Spare = n.spare
+	p.ElectionTimeout = n.election
 	return Config{Seed: seed, Profile: p, Rules: set, Steps: []Step{}, Script: n.script, Length: 30 * lease}
 }
 

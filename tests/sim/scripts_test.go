@@ -262,94 +262,70 @@ func windowDeadlines(s *Sim) {
 	)...)
 }
 
-// replacesLeader cuts off n0, which still considers itself the leader. n1 is elected, and is cut off
-// as soon as it has written the root register. Only n2 is left.
-func (s *Sim) replacesLeader(delay time.Duration, before ...stage) []stage {
-	cutOff := func(i int) {
-		s.isolate(i)
-		s.nodes[i].arbiterCut = forever
+// The leader crashes, and the election takes longer than the authority lease (V33).
+func takeoverElection(s *Sim) {
+	pauseRaft := func(i int) { s.nodes[i].pausedUntil[raftLoop] = forever }
+	resumeRaft := func(i int) { s.resume(&s.nodes[i].process, raftLoop) }
+	elected := func() bool {
+		if s.root.Mode != authority.Raft {
+			s.violate("live", "a takeover interrupted an election")
+		}
+		return s.serving(1) || s.serving(2)
 	}
-	s.leaderLease = forever
-	return stages(
-		s.settled(0),
-		s.wait(s.lease),
-		before,
-		do("n0 is cut off", func() {
-			cutOff(0)
-			s.nodes[1].arbiterCut, s.nodes[2].arbiterCut = forever, forever
-			s.lead(1)
-		}),
-		s.wait(delay),
-		do("n1 reaches the arbiter", func() { s.nodes[1].arbiterCut = 0 }),
-		when("n1 has written the root register", func() bool { return s.root.Owner.Node == s.nodes[1].name }),
-		do("n1 is cut off; n2 reaches the arbiter", func() {
-			cutOff(1)
-			s.nodes[2].arbiterCut = 0
-		}),
-	)
-}
 
-// The second failure must not restart the whole wait for a takeover (V23).
-func windowShort(s *Sim) {
-	s.script(stages(
-		s.replacesLeader(s.lease*6/10, when("n2 has read n0's last write", func() bool {
-			return s.nodes[2].version == s.arbiter.regs[rootKey].Version
-		})),
-		stage{
-			desc: "n2 has taken over", when: s.mode(authority.Fallback), timeout: s.lease * 9 / 10, invariant: "live",
-		},
-	)...)
-}
-
-// n2 misses n0's last writes, and next sees n1's short one (S89).
-func windowCovers(s *Sim) {
-	s.script(stages(
-		s.replacesLeader(s.lease*3/10,
-			do("n1 and n2 lose the arbiter, and n2 loses n0", func() {
-				s.nodes[1].arbiterCut = forever
-				s.cut[0][2], s.cut[2][0], s.nodes[2].arbiterCut = forever, forever, forever
-			}),
-			s.wait(s.lease),
-			when("n0 has just written the root register", func() bool {
-				n0 := s.nodes[0]
-				left, _ := n0.machine.Window(n0.clock(), n0.server.term)
-				return left > s.lease*19/20
-			}),
-		),
-		when("n2 has taken over", s.mode(authority.Fallback)),
-	)...)
-}
-
-// n1's first window is short, so it gets promises. Its next write adds n3, which then takes over (S90).
-func windowCandidates(s *Sim) {
-	n1 := s.nodes[1]
-	s.leaderLease = forever
 	s.script(stages(
 		s.settled(0),
 		s.wait(s.lease),
-		do("n0, n1 and n2 lose the arbiter, and n1 leads", func() {
-			s.nodes[0].arbiterCut, n1.arbiterCut, s.nodes[2].arbiterCut = forever, forever, forever
-			s.lead(1)
+		do("n0 crashes, and no election starts", func() {
+			s.nodes[0].crash(false)
+			pauseRaft(1)
+			pauseRaft(2)
 		}),
-		do("n3 starts in isolation", func() {
-			s.isolate(3)
-			s.nodes[3].start()
+		s.wait(s.lease*3/2),
+		do("the election starts", func() {
+			resumeRaft(1)
+			resumeRaft(2)
 		}),
-		s.wait(s.lease*6/5),
-		do("n1 reaches the arbiter", func() { n1.arbiterCut = 0 }),
-		when("n1 has written the root register", func() bool { return s.root.Owner.Node == n1.name && s.serving(1) }),
-		do("n1 loses the arbiter", func() { n1.arbiterCut = forever }),
-		when("n1 has promises", func() bool { return n1.unanimous }),
-		do("n1 reaches the arbiter and n3", func() {
-			n1.arbiterCut = 0
-			s.reconnectAll()
-		}),
-		when("n3 is a candidate", func() bool { return slices.Contains(s.root.Candidates, nodeNames[3]) }),
-		do("n1 loses the arbiter, and n3 is isolated", func() {
-			n1.arbiterCut = forever
-			s.isolate(3)
-		}),
+		when("a new leader serves", elected),
+	)...)
+}
+
+// Only n2 is left, so it has no election to wait for (V34).
+func takeoverQuorumLost(s *Sim) {
+	s.script(stages(
+		s.settled(0),
 		s.wait(s.lease),
+		do("n0 and n1 crash", func() {
+			s.nodes[0].crash(false)
+			s.nodes[1].crash(false)
+		}),
+		stage{desc: "n2 has taken over", when: s.mode(authority.Fallback), timeout: s.lease * 3 / 2, invariant: "live"},
+	)...)
+}
+
+// a is lost with its site, whose members return. The failback must not extend a's lease (V35).
+func failbackHolders(s *Sim) {
+	ttl := 4 * s.lease
+	granted := s.retryAcquire(b, x, ttl)
+	granted.timeout = ttl + s.lease/2
+	granted.invariant = "live"
+
+	s.script(stages(
+		s.settled(0),
+		s.gets(a, x, 0, ttl),
+		s.wait(s.lease),
+		do("a, n0 and n1 are lost", func() {
+			s.connectOnly(a)
+			s.nodes[0].crash(false)
+			s.nodes[1].crash(false)
+		}),
+		when("a survey has installed x", func() bool { return s.root.Mode == authority.Fallback && s.root.GraceDone }),
+		do("n0 and n1 return", func() {
+			s.nodes[0].start()
+			s.nodes[1].start()
+		}),
+		granted,
+		stage{desc: "Raft serves", when: s.mode(authority.Raft), timeout: s.lease, invariant: "live"},
 	)...)
 }
 

@@ -80,7 +80,7 @@ func (m *Machine) failback(now clock.Instant) Action {
 	return nil
 }
 
-// startFailback applies a pending Pin, Unpin or RetryFailback. Otherwise it works toward an import,
+// startFailback applies a pending Pin, Unpin or RequestFailback. Otherwise it works toward an import,
 // provided that the grace period has ended and the cluster is not pinned.
 func (m *Machine) startFailback(now clock.Instant) Action {
 	root, l := &m.r.root, m.leader
@@ -103,7 +103,7 @@ func (m *Machine) startFailback(now clock.Instant) Action {
 	if !eligible || l.readyAt == 0 || m.node.Epoch == 0 || root.Pinned {
 		return nil
 	}
-	if m.failbackMustWait(now) {
+	if m.failbackMustWait(now) || m.HolderWait(now) > 0 {
 		return nil
 	}
 	if !m.on(rules.FailbackVerify) {
@@ -123,10 +123,24 @@ func (m *Machine) failbackMustWait(now clock.Instant) bool {
 		now.Sub(m.failbackFrom) < FailbackBackoff(failures)+m.retryDelay() {
 		return true // each attempt interrupts service (V22)
 	}
-	if m.on(rules.FailbackSettles) && root.followsTakeover() && now.Sub(m.epochFrom) < m.lease() {
+	if m.on(rules.FailbackSettles) && root.followsTakeover() && now.Sub(m.epochFrom) < m.durations.FailbackDelay {
 		return true // some holders may not have renewed since the outage began (V24)
 	}
 	return false
+}
+
+// HolderWait returns the longest time for which a failback will still wait for the leases from before the takeover
+// to be renewed or to expire, or 0. An import would give the lease of a dead holder another TTL (V35).
+func (m *Machine) HolderWait(now clock.Instant) time.Duration {
+	root := &m.r.root
+	possible := root.followsTakeover() && root.GraceDone && m.node.HasLeader
+	if !m.on(rules.FailbackHolders) || !possible || !m.node.UnrenewedLeases || root.Failback.Requested {
+		return 0
+	}
+
+	// No TTL exceeds the grace period. The rest is for the write that expires the lease.
+	deadline := m.epochFrom.Add(root.Grace() + m.durations.CallTimeout)
+	return max(deadline.Sub(now), 0)
 }
 
 // retryDelay returns how long this leader leaves a failed failback to others. By then every node may have formed a
@@ -249,16 +263,16 @@ func (m *Machine) continueImport(now clock.Instant) Action {
 		return m.finishImport(now)
 	case l.importTask.due(root.Epoch, now):
 		l.importTask = &task{epoch: root.Epoch, busy: true}
-		l.nextHeartbeat = now.Add(m.lease() / 4)
+		l.nextHeartbeat = now.Add(m.durations.RootWriteInterval)
 		return Import{Epoch: root.Epoch, RaftEpoch: root.RaftEpoch, SealLimit: m.sealLimit()}
 	case !m.on(rules.ImportHeartbeat), now.Before(l.nextHeartbeat):
 		return nil
-	case m.importDeadline() != 0 && root.Failback.limit(timing.ImportLimit) < m.lease():
+	case m.importDeadline() != 0 && root.Failback.limit(timing.ImportLimit) < m.durations.ElectionWait:
 		return nil // the import ends before a takeover is due, and a slow write would delay that end
 	}
 	a := m.writeAction(now, forHeartbeat, root.clone())
 	if a != nil {
-		l.nextHeartbeat = now.Add(m.lease() / 4)
+		l.nextHeartbeat = now.Add(m.durations.RootWriteInterval)
 	}
 	return a
 }
@@ -267,7 +281,6 @@ func (m *Machine) continueImport(now clock.Instant) Action {
 func (m *Machine) finishImport(now clock.Instant) Action {
 	next := m.r.root.clone()
 	next.Mode, next.RaftEpoch, next.Voters = Raft, next.Epoch, m.voterRecord()
-	next.ShortWrites = m.nextShortWrites(now, next.Failback.Started)
 	next.Owner, next.Failback = Owner{Node: m.cfg.Name, Term: m.leader.term}, FailbackState{}
 	next.Candidates = m.nextCandidates()
 	if c := m.node.Ceiling; c > next.Ceiling() {
@@ -278,17 +291,21 @@ func (m *Machine) finishImport(now clock.Instant) Action {
 	return m.writeAction(now, forImported, next)
 }
 
-// RetryFailback shortens the backoff after a failed failback to its minimum. During
-// ForceRebootstrap, it also lets the next attempt take so long that leases may expire. It has no
-// effect if no attempt has failed.
-func (m *Machine) RetryFailback() {
-	if root := &m.r.root; root.Mode == Fallback && root.Failback.Cause != "" {
-		m.wantRetry = &FailbackState{Failures: 1, Forced: m.forcedRebootstraps > 0}
+// RequestFailback ends the wait for holders, and shortens the backoff after a failed failback to its minimum. After
+// such a failure and during ForceRebootstrap, it also lets the next attempt take so long that leases may expire.
+func (m *Machine) RequestFailback() {
+	root := &m.r.root
+	switch {
+	case root.Mode != Fallback:
+	case root.Failback.Cause != "":
+		m.wantRetry = &FailbackState{Requested: true, Failures: 1, Forced: m.forcedRebootstraps > 0}
+	case root.followsTakeover() && !root.Failback.Requested:
+		m.wantRetry = &FailbackState{Requested: true}
 	}
 }
 
 // FailbackWait returns why the last attempt to fail back failed. It returns "" outside fallback
-// mode, and from RetryFailback until the next failure.
+// mode, and from RequestFailback until the next failure.
 func (m *Machine) FailbackWait() string {
 	if m.r.root.Mode != Fallback || m.wantRetry != nil {
 		return ""

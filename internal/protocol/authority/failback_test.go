@@ -57,8 +57,8 @@ func TestFailbackImportsThenOpensWindow(t *testing.T) {
 		!slices.Equal(r.Candidates, []string{"a", "b", "c"}) {
 		t.Errorf("got %+v", r)
 	}
-	if a.remaining() != shortWindow || a.Opened(2) != w.now {
-		t.Errorf("got a window of %v, want %v", a.remaining(), shortWindow)
+	if a.remaining() != window || a.Opened(2) != w.now {
+		t.Errorf("got a window of %v, want %v", a.remaining(), window)
 	}
 }
 
@@ -143,8 +143,8 @@ func TestFailbackSurvivesLostResponses(t *testing.T) {
 	w.advance(lease / 20)
 	a.run()
 	w.wantMode(Raft, 5)
-	if a.remaining() != shortWindow {
-		t.Errorf("got a window of %v, want %v", a.remaining(), shortWindow)
+	if a.remaining() != window {
+		t.Errorf("got a window of %v, want %v", a.remaining(), window)
 	}
 }
 
@@ -236,7 +236,7 @@ func TestFailedVerificationIsReportedAndBacksOff(t *testing.T) {
 		t.Fatalf("got %d verifications and cause %q, want them at 0, 10, 30 and 70 s",
 			a.verifications, b.FailbackWait())
 	}
-	if b.RetryFailback(); b.FailbackWait() != "" {
+	if b.RequestFailback(); b.FailbackWait() != "" {
 		t.Error("a retry reports the earlier cause")
 	}
 	a.verifyErr = nil

@@ -17,8 +17,7 @@ const (
 	lease            = 10 * time.Second // authority lease
 	ceiling          = 20 * time.Second
 	rebootstrapAfter = 30 * time.Second
-	window           = 9900 * time.Millisecond // lease minus drift
-	shortWindow      = window * 2 / 5
+	window           = 9900 * time.Millisecond  // lease minus drift
 	takeoverDelay    = 10100 * time.Millisecond // lease plus drift
 	grace            = 20200 * time.Millisecond // ceiling plus drift
 	start            = clock.Instant(time.Hour)
@@ -62,7 +61,7 @@ type node struct {
 
 func (w *harness) node(name string, off ...rules.Rule) *node {
 	return &node{harness: w, state: NodeState{Alive: []string{name}}, Machine: New(Config{
-		Name: name, ProofKey: [32]byte{1}, RebootstrapAfter: rebootstrapAfter,
+		Name: name, ProofKey: [32]byte{1}, RebootstrapAfter: rebootstrapAfter, ElectionTimeout: time.Second,
 		Rules: rules.Without(off...),
 		Nonce: func() [16]byte { w.nonces++; return [16]byte{w.nonces} },
 	})}

@@ -150,7 +150,7 @@ func (m *Machine) cutOff() bool {
 // leaderStalled reports whether the leader has missed two writes, and may soon need a successor.
 func (m *Machine) leaderStalled(now clock.Instant) bool {
 	return m.r.root.Mode == Raft && m.ArbiterReachable(now) &&
-		m.unchangedTo.Sub(m.unchangedFrom) >= m.lease()/2
+		m.unchangedTo.Sub(m.unchangedFrom) >= m.durations.StallTimeout
 }
 
 // leaderMayNeedSuccessor reports whether the last write's window has closed, and a member is out of reach, so that
@@ -162,7 +162,7 @@ func (m *Machine) leaderMayNeedSuccessor(now clock.Instant) bool {
 // CanLead reports whether this node could open a window as a new leader. Reads do not show that, because an
 // arbiter may reject only writes (V29). It is meaningful only while the leader makes no writes.
 func (m *Machine) CanLead(now clock.Instant) bool {
-	wrote := m.heartbeat.wroteAt != 0 && now.Sub(m.heartbeat.wroteAt) <= m.lease()
+	wrote := m.heartbeat.wroteAt != 0 && now.Sub(m.heartbeat.wroteAt) <= m.durations.OutageTimeout
 	return m.ArbiterReachable(now) && (wrote || !m.on(rules.TransferWritable))
 }
 
@@ -187,18 +187,18 @@ func (m *Machine) HeartbeatWritten(now clock.Instant, a WriteHeartbeat, err erro
 	h := &m.heartbeat
 	switch responded := h.finish(now, a.From, err); {
 	case !responded && h.lost > 0 && m.cutOff(): // a takeover may wait for the next one (V30)
-		h.next = a.sent.Add(m.lease() / 10)
+		h.next = a.sent.Add(m.durations.RetryDelay)
 	case err != nil && (responded || m.cutOff() || m.leaderMayNeedSuccessor(now)): // holders may have only seconds left
-		h.next = now.Add(m.lease() / 10)
+		h.next = now.Add(m.durations.RetryDelay)
 	default: // after a failure, this leaves a throttled arbiter to the leader
-		h.next = now.Add(m.lease() / 2)
+		h.next = now.Add(m.durations.HeartbeatInterval)
 	}
 }
 
 // HeartbeatLoaded reports the result of a LoadHeartbeat.
 func (m *Machine) HeartbeatLoaded(now clock.Instant, a LoadHeartbeat, version arbiter.Version, err error) {
 	p := a.peer
-	p.busy, p.next = false, now.Add(m.lease()/2)
+	p.busy, p.next = false, now.Add(m.durations.HeartbeatInterval)
 	switch {
 	case err != nil:
 		return

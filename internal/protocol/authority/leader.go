@@ -29,7 +29,6 @@ type leaderState struct {
 	unconfirmed         bool // the latest window write is not known to have succeeded
 	nextWrite, nextPoll clock.Instant
 	closedSince         clock.Instant // 0 while the window is open
-	shortUntil          clock.Instant // until then, the leader writes short windows (W10)
 	polls               uint64
 	poll                *promisePoll
 
@@ -146,11 +145,11 @@ func (m *Machine) ReachedEpoch(epoch uint32) bool {
 	return m.r.root.Epoch >= epoch && m.node.Epoch >= epoch
 }
 
-// transferLeadership gives up leadership after half an authority lease without a window (V2). A
+// transferLeadership gives up leadership after the stall timeout without a window (V2). A
 // leader with an inherited window also makes way for a node that can write, which needs no unanimity.
 func (m *Machine) transferLeadership(now clock.Instant) Action {
 	l := m.leader
-	timeout := m.lease() / 2
+	timeout := m.durations.StallTimeout
 	if !m.on(rules.TransferLeadership) || l.closedSince == 0 && (l.lastWrite != 0 || m.CanLead(now)) {
 		return nil
 	}
@@ -174,7 +173,7 @@ func (m *Machine) Successors(now clock.Instant) (names []string) {
 	}
 	// If only writes of the root register fail, the heartbeats of others prove nothing. But writes may hang for
 	// this node alone, so that counts only while promises can open the window.
-	mayOpen := len(m.absent) == 0 && (l.closedSince == 0 || now.Sub(l.closedSince) < m.lease())
+	mayOpen := len(m.absent) == 0 && (l.closedSince == 0 || now.Sub(l.closedSince) < m.durations.OutageTimeout)
 	if m.on(rules.TransferWritable) && (m.rejected || l.unconfirmed && mayOpen) && m.CanLead(now) {
 		return nil
 	}
@@ -193,13 +192,13 @@ func (m *Machine) leaderDeadlines() []clock.Instant {
 	if l == nil {
 		return nil
 	}
-	return []clock.Instant{l.nextWrite, l.nextPoll, l.nextHeartbeat, l.until}
+	return []clock.Instant{m.writeDue(), l.nextPoll, l.nextHeartbeat, l.until}
 }
 
 // Done reports the result of a Verify, Import, RaiseEpoch, Drain, Install or Survey action. A failed
 // Drain or Install ends the handover. The others are retried.
 func (m *Machine) Done(now clock.Instant, a Action, err error) {
-	retryAt := now.Add(m.lease() / 10) // NodeState.Epoch shows success
+	retryAt := now.Add(m.durations.RetryDelay) // NodeState.Epoch shows success
 	switch a := a.(type) {
 	case Verify:
 		m.verified(now, a, err)

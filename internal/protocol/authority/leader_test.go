@@ -4,14 +4,12 @@ import (
 	"slices"
 	"testing"
 	"time"
-
-	"github.com/coordd/coordd/internal/protocol/rules"
 )
 
 func TestLeaderWithoutWindowTransfersLeadership(t *testing.T) {
 	w := newHarness(t)
 	w.raftRoot()
-	a := w.node("a", rules.WindowShort).asLeader(2)
+	a := w.node("a").asLeader(2)
 	a.run()
 	a.disconnected = true
 	w.advance(lease / 4)

@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -23,6 +24,7 @@ type Config struct {
 	IDPrefix         string          // starts every server ID that the node has had with its current data
 	Cluster          leases.ID       // zero if the node has no cluster yet and may bootstrap one
 	ProofKey         proof.Key       // stored if this node claims the root register
+	ElectionTimeout  time.Duration   // Raft's; see timing.Scale
 	RebootstrapAfter time.Duration   // how long a group may be leaderless before it is replaced
 	Build            version.Build   // the node uses only a root register whose level this supports
 	Rules            rules.Set       // enabled protocol rules
@@ -33,8 +35,9 @@ type Config struct {
 // actions and reports their results. A Machine is not safe for concurrent use. The driver's lock is
 // also what keeps a promise from racing with a takeover (W1).
 type Machine struct {
-	cfg  Config
-	node NodeState
+	cfg       Config
+	node      NodeState
+	durations timing.Durations // for the authority lease in r
 
 	r            register
 	known        bool // the root register has been read
@@ -50,7 +53,7 @@ type Machine struct {
 
 	reading       bool
 	readStart     clock.Instant // start of the latest read
-	readTime      time.Duration // of the latest successful read, up to L/5
+	readTime      time.Duration // of the latest successful read, up to the request timeout
 	nextRead      clock.Instant
 	inflight      *Swap
 	nextTry       clock.Instant // earliest retry of a failed write
@@ -65,7 +68,7 @@ type Machine struct {
 	surveyed        uint32 // latest epoch in which this node's survey closed all shards
 	wantUnpin       bool
 	wantPin         bool
-	wantRetry       *FailbackState // nil unless an operator's retry is not recorded yet
+	wantRetry       *FailbackState // nil unless an operator's request for a failback is not recorded yet
 	failbackFrom    clock.Instant  // when the mode last changed or a failback last failed
 	failbackSent    clock.Instant  // when this node last tried to start an import
 	leaderlessSince clock.Instant
@@ -88,6 +91,7 @@ type NodeState struct {
 	Epoch      uint32    // epoch of the node's lease table
 	Level      uint32    // a feature level that all members have accepted
 	HasLeader  bool      // this node or a live peer sees a leader of the root register's group
+	QuorumLost bool      // too many voters of Group do not respond to this node for a majority to remain
 	Alive      []string  // names of the connected nodes, including this one
 	VoterNames []string  // leader only: voters of the latest configuration, committed or not
 	Candidates []string  // leader only: members that are takeover candidates while alive; sorted
@@ -103,11 +107,19 @@ type NodeState struct {
 
 	Voters         Voters // leader only
 	ChangingVoters bool   // leader only: a voter change is waiting or in progress
+
+	// UnrenewedLeases is true in fallback mode while a shard may hold a lease that has been neither renewed nor
+	// expired since it was installed.
+	UnrenewedLeases bool
 }
 
 // New returns a Machine for a node that has just started.
 func New(cfg Config) *Machine {
-	return &Machine{cfg: cfg, leaderlessSince: math.MaxInt64}
+	return &Machine{
+		cfg:             cfg,
+		durations:       timing.NewDurations(DefaultLease, cfg.ElectionTimeout),
+		leaderlessSince: math.MaxInt64,
+	}
 }
 
 // Next returns the actions to perform now and the latest time to call Next again.
@@ -157,9 +169,12 @@ func (m *Machine) lease() time.Duration {
 
 // wake returns when to call Next if no event arrives first.
 func (m *Machine) wake(now clock.Instant) clock.Instant {
-	at := now.Add(m.lease() / 10)
-	for _, t := range append(m.leaderDeadlines(), m.nextRead, m.nextTry, m.windowsClosed, m.graceEnd(),
-		m.promisedUntil, m.importDeadline()) {
+	delay := m.takeoverDelay()
+	deadlines := append(m.leaderDeadlines(), m.nextRead, m.nextTry, m.graceEnd(), m.importDeadline(),
+		m.windowsClosed.Add(delay), m.promisedUntil.Add(delay))
+
+	at := now.Add(m.durations.StepInterval)
+	for _, t := range deadlines {
 		if now.Before(t) && t.Before(at) {
 			at = t
 		}
@@ -167,13 +182,14 @@ func (m *Machine) wake(now clock.Instant) clock.Instant {
 	return at
 }
 
-// read polls the root register ten times per authority lease, and once when a takeover is due.
+// read polls the root register, and also reads it when a takeover is due.
 func (m *Machine) read(now clock.Instant) Action {
 	due := m.nextRead
 	if m.known && m.mayTakeOver(now) {
 		// A poll that is still in progress then would delay the takeover by a round trip.
-		if m.readStart.Before(m.windowsClosed) && m.windowsClosed < max(due, now).Add(m.readTime) {
-			due = m.windowsClosed // if this read fails, regular polling resumes
+		takeover := m.windowsClosed.Add(m.takeoverDelay())
+		if m.readStart.Before(takeover) && takeover < max(due, now).Add(m.readTime) {
+			due = takeover // if this read fails, regular polling resumes
 		}
 	}
 	if m.reading || now.Before(due) {
@@ -188,7 +204,7 @@ func (m *Machine) Loaded(sent, now clock.Instant, reg arbiter.Register, err erro
 	m.reading = false
 	if err == nil {
 		m.observe(sent, now, reg)
-		m.readTime = min(now.Sub(sent), m.lease()/5)
+		m.readTime = min(now.Sub(sent), m.durations.RequestTimeout)
 	} else if errors.Is(err, arbiter.ErrDamaged) {
 		m.rootErr = err
 	}
@@ -256,13 +272,13 @@ func (m *Machine) setRegister(now clock.Instant, r register) {
 	} else if r.root.Mode != m.r.root.Mode || r.root.Failback.Failures > m.r.root.Failback.Failures {
 		m.failbackFrom = now
 	}
-	if r.root.Mode != Fallback || r.root.Failback.Cause == "" {
+	if f := r.root.Failback; r.root.Mode != Fallback || f.Requested && f.Cause == "" {
 		m.wantRetry = nil
 	}
-	previous := m.r.version
 	m.r, m.changedAfter, m.heartbeat.lost, m.rejected = r, m.unchangedTo, 0, false
 	m.unchangedFrom, m.unchangedTo = now, now
-	m.trackWindows(now, previous)
+	m.windowsClosed = now.Add(leases.AddDrift(m.lease()))
+	m.durations = timing.NewDurations(m.lease(), m.cfg.ElectionTimeout)
 	if r.root.Claimed() {
 		m.cfg.Cluster = r.root.Cluster
 	}
@@ -341,10 +357,10 @@ func (m *Machine) Swapped(s *Swap, now clock.Instant, err error) {
 		// The write can take effect at any time until the register's version changes.
 		m.inflight = nil
 		m.addUnresolved(s)
-		m.nextRead, m.nextTry = now, now.Add(m.lease()/20)
+		m.nextRead, m.nextTry = now, now.Add(m.durations.UnknownRetryDelay)
 	default:
 		m.inflight, m.rejected = nil, true
-		m.nextTry = now.Add(m.lease() / 10)
+		m.nextTry = now.Add(m.durations.RetryDelay)
 	}
 	if s.purpose == forHandover {
 		m.handoverWriteFailed()
@@ -432,17 +448,19 @@ func (m *Machine) Version() arbiter.Version {
 // version.ErrLevel while this node cannot use the root register. It then writes nothing.
 func (m *Machine) Err() error { return m.rootErr }
 
-// ArbiterReachable reports whether the arbiter responded within half an authority lease.
+// ArbiterReachable reports whether the arbiter responded within the stall timeout.
 func (m *Machine) ArbiterReachable(now clock.Instant) bool {
-	return m.known && now.Sub(m.lastResponse) <= m.lease()/2
+	return m.known && now.Sub(m.lastResponse) <= m.durations.StallTimeout
 }
 
 // WriteRejected reports whether this node's latest write of the root register failed without effect, and no other
 // node has written it since.
 func (m *Machine) WriteRejected() bool { return m.rejected }
 
-// ArbiterDown reports whether the arbiter has not responded for a whole authority lease.
-func (m *Machine) ArbiterDown(now clock.Instant) bool { return now.Sub(m.lastResponse) > m.lease() }
+// ArbiterDown reports whether the arbiter has not responded for the outage timeout.
+func (m *Machine) ArbiterDown(now clock.Instant) bool {
+	return now.Sub(m.lastResponse) > m.durations.OutageTimeout
+}
 
 // LeaderWroteWithin reports whether the cluster is in Raft mode, and the root register is known to have
 // changed within the last d.

@@ -56,10 +56,6 @@ type Root struct {
 	// Removed holds the server IDs of the members that operators removed last, oldest first (H3).
 	Removed []string `json:"removed,omitempty"`
 
-	// ShortWrites is how many of the latest writes opened only a short window (W10). It is
-	// meaningless outside Raft mode.
-	ShortWrites arbiter.Version `json:"short_writes,omitempty"`
-
 	// RunsLost is the epoch of the last recovery, which may have lost run records, or 0 (O5).
 	RunsLost uint32 `json:"runs_lost,omitempty"`
 	// RecoveredAtMs is the time of that recovery by the operator's clock, in Unix milliseconds.
@@ -72,11 +68,12 @@ type Root struct {
 // FailbackState describes the attempts to leave fallback mode. It is zero in Raft mode and during
 // the bootstrap, which has no time limit.
 type FailbackState struct {
-	Started  bool   `json:"started,omitempty"`   // the current import interrupts fallback mode
-	Forced   bool   `json:"forced,omitempty"`    // an operator allows this attempt to be slow
-	Failures uint32 `json:"failures,omitempty"`  // sets the backoff
-	Cause    string `json:"cause,omitempty"`     // of the last failure; empty after an operator's retry
-	NextStep string `json:"next_step,omitempty"` // what to do about Cause, if known
+	Started   bool   `json:"started,omitempty"`   // the current import interrupts fallback mode
+	Requested bool   `json:"requested,omitempty"` // an operator does not want to wait for holders (V35)
+	Forced    bool   `json:"forced,omitempty"`    // an operator allows this attempt to be slow
+	Failures  uint32 `json:"failures,omitempty"`  // sets the backoff
+	Cause     string `json:"cause,omitempty"`     // of the last failure; empty after an operator's retry
+	NextStep  string `json:"next_step,omitempty"` // what to do about Cause, if known
 }
 
 // storedRoot is the encoding of a Root in the register.
@@ -96,7 +93,7 @@ type Params struct {
 
 // Defaults and limits for Params. Package timing relates DefaultLease to the default TTL.
 const (
-	DefaultLease   = 5 * time.Second
+	DefaultLease   = 2 * time.Second
 	MinLease       = time.Second
 	MaxLease       = time.Minute
 	DefaultCeiling = 30 * time.Second
@@ -113,10 +110,6 @@ func NewParams(lease, minGrace time.Duration, shards leases.Shards) Params {
 		},
 	}
 }
-
-// CallTimeout returns the timeout for one arbiter request. It is shorter than the interval between
-// the leader's writes, which is a quarter of the authority lease.
-func CallTimeout(lease time.Duration) time.Duration { return lease / 5 }
 
 // Lease returns the duration of the authority lease.
 func (p Params) Lease() time.Duration { return time.Duration(p.LeaseMs) * time.Millisecond }
@@ -186,13 +179,6 @@ func (r *Root) recordTransition(node string, reason Reason, at time.Time) {
 	h := append(slices.Clone(r.History),
 		Transition{Epoch: r.Epoch, Mode: r.Mode, Node: node, Reason: reason, At: at.UTC().Truncate(time.Millisecond)})
 	r.History = h[max(len(h)-maxHistory, 0):]
-}
-
-func (r *Root) shortWrites() arbiter.Version {
-	if r.Mode != Raft {
-		return 0
-	}
-	return r.ShortWrites
 }
 
 // nodes returns the names of the candidates and members. A name may appear twice.

@@ -45,14 +45,6 @@ func TestForeignRootErrorGivesCauseAndRemedy(t *testing.T) {
 	}
 }
 
-func TestCallTimesOutBeforeNextWrite(t *testing.T) {
-	for _, lease := range []time.Duration{MinLease, DefaultLease, MaxLease} {
-		if got := CallTimeout(lease); got <= lease/10 || got >= lease/4 {
-			t.Errorf("CallTimeout(%v) = %v, want between a tenth and a quarter of the lease", lease, got)
-		}
-	}
-}
-
 func TestProofKeyAppearsOnlyInTheRegister(t *testing.T) {
 	root := Root{
 		Cluster: someCluster, Group: someGroup, Params: params, Epoch: 1, Mode: Raft,
@@ -93,7 +85,7 @@ const storedRootV1 = `{"format":1,"cluster":"01000000000000000000000000000000",`
 	`"grace_done":true,"pinned":true,"members":[{"name":"a","server_id":"a.1","address":"a:1","site":"s"}],` +
 	`"history":[{"epoch":3,"mode":"fallback","node":"a","reason":"takeover","at":"2026-01-02T03:04:05Z"}],` +
 	`"failback":{"started":true,"forced":true,"failures":1,"cause":"c","next_step":"n"},` +
-	`"level":1,"short_writes":5,"runs_lost":1,` +
+	`"level":1,"runs_lost":1,` +
 	`"proof_key":"0300000000000000000000000000000000000000000000000000000000000000"}`
 
 func TestRootEncodingIsFixedAndIgnoresUnknownFields(t *testing.T) {

@@ -93,13 +93,13 @@ func (m *Machine) survey(now clock.Instant) Action {
 // surveyDelay returns how long after the start of the epoch this node surveys. Concurrent surveys
 // are safe but load the arbiter, so the owner goes first and the others follow in name order.
 func (m *Machine) surveyDelay() time.Duration {
-	owner, turn := m.r.root.Owner, m.lease()/3
+	owner, turn := m.r.root.Owner, m.durations.SurveyStagger
 	if owner.Node == m.cfg.Name {
 		return 0
 	}
 	delay := turn
 	if owner.Term != 0 { // a leader is handing over, and is unlikely to fail
-		delay = m.lease()
+		delay = m.durations.SurveyRetryDelay
 	}
 	for _, name := range m.node.Alive {
 		if name < m.cfg.Name && name != owner.Node {
@@ -111,7 +111,7 @@ func (m *Machine) surveyDelay() time.Duration {
 
 // surveyDone handles the result of a Survey. The driver retries transient errors itself.
 func (m *Machine) surveyDone(now clock.Instant, a Survey, err error) {
-	m.surveyTask.finish(a.Epoch, now.Add(m.lease()))
+	m.surveyTask.finish(a.Epoch, now.Add(m.durations.SurveyRetryDelay))
 	if err == nil {
 		m.surveyed = max(m.surveyed, a.Epoch)
 	}
@@ -120,11 +120,11 @@ func (m *Machine) surveyDone(now clock.Instant, a Survey, err error) {
 // readInterval returns the time between reads of the root register. It is shorter while a survey is
 // likely to end the grace period at any moment.
 func (m *Machine) readInterval(now clock.Instant) time.Duration {
-	if m.surveyable() && now.Sub(m.epochFrom) < m.lease()/2 {
-		return m.lease() / 40
+	if m.surveyable() && now.Sub(m.epochFrom) < m.durations.SurveyPeriod {
+		return m.durations.SurveyReadInterval
 	}
 	if m.r.root.Failback.Started { // renewals resume only when this node sees the import end
-		return min(m.lease()/10, timing.ImportLimit/16)
+		return min(m.durations.RootReadInterval, timing.ImportLimit/16)
 	}
-	return m.lease() / 10
+	return m.durations.RootReadInterval
 }

@@ -7,7 +7,6 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
-	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 )
@@ -21,9 +20,7 @@ func (m *Machine) mayTakeOver(now clock.Instant) bool {
 	case m.on(rules.Forced) && root.Mode == Raft && m.force != nil:
 		return true // an operator can use any node (V4)
 	case root.Mode == Raft:
-		// Safety does not need this check. It lets a live leader transfer leadership instead (V2).
-		hasLeader := m.node.HasLeader && !m.stranded(now) && !m.leaderUnstable(now)
-		return !hasLeader && slices.Contains(root.Candidates, m.cfg.Name)
+		return !m.leaderMayServe(now) && slices.Contains(root.Candidates, m.cfg.Name)
 	case root.Mode == Importing:
 		// No window is open during an import, so any node may take over (V3).
 		eligible := m.on(rules.ImportingTakeover) || slices.Contains(root.Candidates, m.cfg.Name)
@@ -32,37 +29,59 @@ func (m *Machine) mayTakeOver(now clock.Instant) bool {
 	return false
 }
 
+// leaderMayServe reports whether a live leader may still open a window, or transfer leadership to a node that can
+// (V2). Safety does not depend on it.
+func (m *Machine) leaderMayServe(now clock.Instant) bool {
+	if !m.node.HasLeader || m.quorumLost() { // Raft and the peers report a lost leader for a while
+		return false
+	}
+	return !m.stranded(now) && !m.leaderUnstable(now)
+}
+
+// quorumLost reports whether the voters that this node reaches can neither keep a leader nor elect one (V34).
+func (m *Machine) quorumLost() bool {
+	return m.on(rules.TakeoverQuorumLost) && m.node.QuorumLost && m.node.Group == m.r.root.Group
+}
+
+// takeoverDelay returns how much longer than T1 and T2 require a takeover waits. An election or an import may
+// outlast the authority lease, and a forced takeover needs time to notice a live leader (V33).
+func (m *Machine) takeoverDelay() time.Duration {
+	urgent := m.r.root.Mode == Raft && m.quorumLost() && m.force == nil
+	if urgent || !m.on(rules.TakeoverElection) {
+		return 0
+	}
+	return max(m.durations.ElectionWait-m.lease(), 0)
+}
+
 // AwaitsTakeover reports whether this node will take over from the leader unless the root register changes.
 func (m *Machine) AwaitsTakeover(now clock.Instant) bool {
-	return m.leaderStalled(now) && m.mayTakeOver(now)
+	missedWrite := m.r.root.Mode == Raft && m.unchangedTo.Sub(m.unchangedFrom) > m.durations.RootWriteInterval
+	imminent := m.leaderStalled(now) || missedWrite && m.quorumLost() && m.ArbiterReachable(now)
+	return imminent && m.mayTakeOver(now)
 }
 
-// leaderUnstable reports whether the last window is closing although an election has come since, or
-// came just before it. A site that flaps wins elections, but never serves for long (V25). This lasts
-// only L/4, so that a leadership transfer or the arbiter's return causes no takeover.
+// leaderUnstable reports whether a takeover is becoming due although an election has come since the last write.
+// A site that flaps wins elections, but never serves for long (V25). This lasts only briefly, so that a
+// leadership transfer or the arbiter's return causes no takeover.
 func (m *Machine) leaderUnstable(now clock.Instant) bool {
-	root := &m.r.root
-	elected := m.node.Term > root.Owner.Term || root.shortWrites() > 0
-	closing := now.Sub(max(m.windowsClosed, m.promisedUntil)) < m.lease()/4
-	return m.on(rules.TakeoverUnstable) && elected && closing && m.leader == nil
+	elected := m.node.Term > m.r.root.Owner.Term
+	if !m.on(rules.TakeoverUnstable) || !elected || m.leader != nil {
+		return false
+	}
+
+	due := max(m.windowsClosed, m.promisedUntil).Add(m.takeoverDelay())
+	return now.Before(due.Add(m.durations.UnstablePeriod))
 }
 
-// stranded reports whether this node is the only voter and has had no window for two authority
-// leases. That happens if a recovered log has a lower term than the root register's owner. The node
+// stranded reports whether this node is the only voter and has had no window for a long
+// time. That happens if a recovered log has a lower term than the root register's owner. The node
 // cannot transfer leadership, and its peers do not take over because they see a leader (V11).
 func (m *Machine) stranded(now clock.Instant) bool {
 	l := m.leader
-	return l != nil && len(m.node.VoterNames) == 1 && l.closedSince != 0 && now.Sub(l.closedSince) >= 2*m.lease()
-}
-
-// trackWindows updates when the windows opened by the current version and all before it are closed
-// (T2). previous is the last version that this node knew. It may have missed a full write since.
-func (m *Machine) trackWindows(now clock.Instant, previous arbiter.Version) {
-	window := m.windowOf(&m.r.root)
-	if m.on(rules.WindowCovers) && m.r.version-previous > m.r.root.shortWrites() {
-		window = m.lease() // a missed write may have opened a full window (S89)
+	if l == nil || len(m.node.VoterNames) != 1 || l.closedSince == 0 {
+		return false
 	}
-	m.windowsClosed = max(m.windowsClosed, now.Add(leases.AddDrift(window)))
+	return now.Sub(l.closedSince) >= m.durations.StrandedTimeout
 }
 
 // takeOver enters fallback mode once the root register has been unchanged long enough (T1 to T3).
@@ -70,10 +89,12 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 	if !m.mayTakeOver(now) {
 		return nil
 	}
-	if m.on(rules.TakeoverWait) && m.unchangedTo < m.windowsClosed {
+
+	delay := m.takeoverDelay()
+	if m.on(rules.TakeoverWait) && m.unchangedTo < m.windowsClosed.Add(delay) {
 		return nil // the leader's window may still be open (T2)
 	}
-	if m.on(rules.TakeoverPromise) && now.Before(m.promisedUntil) {
+	if m.on(rules.TakeoverPromise) && now.Before(m.promisedUntil.Add(delay)) {
 		return nil // this node promised the leader to wait (T1)
 	}
 	mayHang := m.heartbeat.lost >= 2 || !m.ArbiterReachable(now)
@@ -107,12 +128,12 @@ func (m *Machine) fallbackRoot(cause error) Root {
 
 // Force requests or cancels a takeover that ignores the candidate list and any live leader. The
 // operator asserts that all candidates are permanently gone. The usual wait still applies (V4). The
-// request is dropped if the root register changes, which disproves the assertion, or after four
-// authority leases, when it may be out of date.
+// request is dropped if the root register changes, which disproves the assertion, or after a
+// timeout, when it may be out of date.
 func (m *Machine) Force(now clock.Instant, wanted bool) {
 	m.force = nil
 	if wanted {
-		m.force = &forceRequest{requested: now, until: now.Add(4 * m.lease()), seen: m.r.version}
+		m.force = &forceRequest{requested: now, until: now.Add(m.durations.ForceTimeout), seen: m.r.version}
 	}
 }
 

@@ -5,7 +5,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -120,21 +119,14 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 		return nil
 	}
 	next, urgent := m.nextRoot()
-	if !urgent && now.Before(l.nextWrite) {
+	if !urgent && now.Before(m.writeDue()) {
 		return nil
-	}
-	// After a quick election, holders can still outlast a takeover. A full window then covers more of an
-	// arbiter outage.
-	next.ShortWrites = m.nextShortWrites(now, l.lastWrite == 0 && now.Sub(m.changedAfter) > 3*m.lease()/5)
-	isNew := func(name string) bool { return !slices.Contains(root.Candidates, name) }
-	if m.on(rules.WindowCandidates) && slices.ContainsFunc(next.Candidates, isNew) {
-		next.ShortWrites = 0 // the new candidate has made no promise, so it must outwait those of the others (S90)
 	}
 	s := m.write(now, forWindow, next)
 	if s == nil {
 		return nil
 	}
-	l.nextWrite, l.unconfirmed = now.Add(m.windowOf(&next)/4), true
+	l.nextWrite, l.unconfirmed = now.Add(m.durations.RootWriteInterval), true
 	m.requirePromises(next.Candidates)
 	return s
 }
@@ -168,26 +160,15 @@ func (m *Machine) nextRoot() (next Root, urgent bool) {
 	return next, urgent
 }
 
-// windowOf returns the length of the window that a write of root opens.
-func (m *Machine) windowOf(root *Root) time.Duration {
-	if root.shortWrites() > 0 {
-		return 2 * m.lease() / 5
-	}
-	return m.lease()
+// writeDue returns when the leader renews its window by a write. Promises cost no store request, so it writes early
+// only if they have not extended the window.
+func (m *Machine) writeDue() clock.Instant {
+	reserve := 3 * m.lease() / 5 // for the write, which may be slow
+	return min(m.leader.nextWrite, m.leader.until.Add(-reserve))
 }
 
-// nextShortWrites returns Root.ShortWrites for the leader's next write (W10). interrupted is true if
-// that write ends a pause in renewals. Until they have renewed, holders cannot outlast a full takeover.
-func (m *Machine) nextShortWrites(now clock.Instant, interrupted bool) arbiter.Version {
-	l := m.leader
-	if m.on(rules.WindowShort) && interrupted {
-		l.shortUntil = now.Add(m.lease() / 2)
-	}
-	if !now.Before(l.shortUntil) {
-		return 0
-	}
-	return m.r.root.shortWrites() + 1
-}
+// promiseInterval returns the time between successful polls for promises.
+func (m *Machine) promiseInterval() time.Duration { return m.lease() / 4 }
 
 // requirePromises adds names to the candidates needed for unanimity (S5). Only a confirmed write
 // removes any (S75).
@@ -215,7 +196,7 @@ func (m *Machine) windowWritten(s *Swap, now clock.Instant) {
 	if f := m.inflight; f != nil && f.purpose == forWindow {
 		m.requirePromises(f.root.Candidates)
 	}
-	m.extend(s.sent.Add(leases.SubDrift(m.windowOf(&s.root))), now, ByArbiter)
+	m.extend(s.sent.Add(leases.SubDrift(m.lease())), now, ByArbiter)
 }
 
 // IsCandidate reports whether this leader has recorded name as a takeover candidate in its term.
@@ -231,12 +212,9 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 	// Its sequence number is 0, for which no node promises unless it knows how to inherit a window (S3, S4).
 	probe := m.on(rules.CandidatesWritten) && l.lastWrite == 0 || m.HandingOver()
 	outage := m.rejected || !m.ArbiterReachable(now) || m.leaderStalled(now)
-	probeDue := m.on(rules.TransferProbe) && (outage || now.Sub(l.readyAt) >= m.lease()/2)
+	probeDue := m.on(rules.TransferProbe) && (outage || now.Sub(l.readyAt) >= m.durations.StallTimeout)
 	if probe && !probeDue || now.Before(l.nextPoll) {
 		return nil
-	}
-	if now.Before(l.shortUntil) && l.until.Sub(now) > m.lease()/5 && !probe {
-		return nil // a promise delays a takeover by a whole authority lease (W10)
 	}
 	p := Promise{Cluster: m.r.root.Cluster, Group: l.group, Epoch: m.r.root.Epoch, Term: l.term, Nonce: l.polls + 1}
 	switch {
@@ -247,7 +225,10 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 	default:
 		p.Seq = l.lastWrite
 	}
-	l.polls, l.nextPoll = p.Nonce, now.Add(m.lease()/4)
+
+	// The next poll discards the responses to this one, so it waits until this one has succeeded or timed out.
+	l.nextPoll = now.Add(max(m.promiseInterval(), m.durations.RequestTimeout))
+	l.polls = p.Nonce
 	l.poll = &promisePoll{nonce: p.Nonce, sent: now, voters: m.node.VoterNames, promised: map[string]bool{}}
 	names := slices.AppendSeq(slices.Clone(l.poll.voters), maps.Keys(l.candidates))
 	slices.Sort(names)
@@ -311,5 +292,7 @@ func (m *Machine) Promised(now clock.Instant, p Promise, name string, promised, 
 	if m.on(rules.PromiseMajority) && !l.poll.hasMajority() {
 		return // a later leader may have been elected (S76)
 	}
+
+	l.nextPoll = l.poll.sent.Add(m.promiseInterval())
 	m.extend(l.poll.sent.Add(leases.SubDrift(m.lease())), now, ByUnanimity)
 }

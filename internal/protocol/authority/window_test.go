@@ -14,7 +14,7 @@ import (
 func TestWindowIsMeasuredFromStartOfWrite(t *testing.T) {
 	w := newHarness(t)
 	w.raftRoot()
-	a := w.node("a", rules.WindowShort).asLeader(2)
+	a := w.node("a").asLeader(2)
 	var sent clock.Instant
 	a.swap = func(s *Swap, write func() error) error {
 		sent = w.now
@@ -76,7 +76,7 @@ func TestWindowPreconditions(t *testing.T) {
 func TestWindowIsRenewedPeriodically(t *testing.T) {
 	w := newHarness(t)
 	w.raftRoot()
-	a := w.node("a", rules.WindowShort).asLeader(2)
+	a := w.node("a").asLeader(2)
 	for end := w.now.Add(time.Minute); w.now < end; w.now = a.wake {
 		a.run()
 		if left := a.remaining(); left < window-lease/4-lease/10 {
@@ -95,27 +95,10 @@ func TestWindowIsRenewedPeriodically(t *testing.T) {
 	}
 }
 
-func TestFirstWindowsAreShort(t *testing.T) {
-	w := newHarness(t)
-	w.raftRoot()
-	a := w.node("a").asLeader(2)
-	for ; w.now < start.Add(lease/2); w.now = a.wake {
-		none[RequestPromises](t, a.run())
-		if left := a.remaining(); left > shortWindow || left < shortWindow/2 ||
-			int(w.root().ShortWrites) != len(a.swaps) {
-			t.Fatalf("after %v: got a window of %v, and %d of %d writes are short",
-				w.now.Sub(start), left, w.root().ShortWrites, len(a.swaps))
-		}
-	}
-	if find[RequestPromises](t, a.run()); a.remaining() != window || w.root().ShortWrites != 0 {
-		t.Errorf("got a window of %v, want %v", a.remaining(), window)
-	}
-}
-
 func TestWindowOpensDespiteLostResponse(t *testing.T) {
 	w := newHarness(t)
 	w.raftRoot()
-	a := w.node("a", rules.WindowShort).asLeader(2)
+	a := w.node("a").asLeader(2)
 	a.swap = loseResponse
 	a.run()
 	if a.remaining() != window {
@@ -129,7 +112,7 @@ func TestWindowOpensDespiteLostResponse(t *testing.T) {
 func TestRetrySupersedesUnresolvedWrite(t *testing.T) {
 	w := newHarness(t)
 	w.raftRoot()
-	a := w.node("a", rules.WindowShort).asLeader(2)
+	a := w.node("a").asLeader(2)
 	a.swap = func(s *Swap, write func() error) error {
 		a.swap = nil
 		return loseResponse(s, func() error { return nil }) // not applied yet
@@ -228,7 +211,7 @@ func TestWindowBelongsToTerm(t *testing.T) {
 func TestUnanimousPromisesExtendWindow(t *testing.T) {
 	w := newHarness(t)
 	w.raftRoot()
-	a := w.node("a", rules.WindowShort).asLeader(2)
+	a := w.node("a").asLeader(2)
 	a.disconnected = true
 	none[RequestPromises](t, a.run()) // the root register has not been read
 	a.disconnected = false

@@ -144,6 +144,17 @@ func (r *Replicator) FindPrefix(prefix string) (found []*leases.Lease) {
 	return found
 }
 
+// HasUnrenewed reports whether Shard.HasUnrenewed is true for any shard.
+func (r *Replicator) HasUnrenewed() (found bool) {
+	for _, d := range r.drivers {
+		d.inspect(func() { found = d.shard.HasUnrenewed() })
+		if found {
+			return true
+		}
+	}
+	return false
+}
+
 // Confirm refreshes the cache for name with a read that starts after the call. Errors match
 // leases.ErrUnavailable.
 func (r *Replicator) Confirm(ctx context.Context, name string) error {

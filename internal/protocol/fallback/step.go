@@ -101,7 +101,7 @@ func (s *Shard) nextPoll() clock.Instant {
 		return s.lastRead.Add(pollWithWaiters)
 	case len(s.view.Leases) > 0 || !s.usable:
 		return s.lastRead.Add(pollWithLeases)
-	case s.confirmed <= s.lastGraceAction && !s.view.Closed: // an install may have added leases
+	case s.mayMissInstall():
 		return s.lastRead.Add(pollWithLeases)
 	}
 	return never

@@ -1,6 +1,8 @@
 package fallback
 
 import (
+	"slices"
+
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -81,6 +83,18 @@ func (s *Shard) expire(t *table.Table, now clock.Instant) {
 		}
 	}
 }
+
+// HasUnrenewed reports whether the shard may hold a lease that has been neither renewed nor expired since it was
+// installed. It uses the cache, which the polls refresh for as long as the result is true.
+func (s *Shard) HasUnrenewed() bool {
+	if s.mayMissInstall() {
+		return true
+	}
+	return slices.ContainsFunc(s.view.Leases, func(l *leases.Lease) bool { return l.Stamp == installedStamp })
+}
+
+// mayMissInstall reports whether an install may have added leases since the cache was last confirmed.
+func (s *Shard) mayMissInstall() bool { return s.confirmed <= s.lastGraceAction && !s.view.Closed }
 
 // Fill returns the size in bytes of the cached leases.
 func (s *Shard) Fill() uint32 {

@@ -49,6 +49,10 @@ const (
 	TakeoverWait
 	// TakeoverUnstable: a leader that has not opened a lasting window does not prevent a takeover (V25).
 	TakeoverUnstable
+	// TakeoverElection: a takeover leaves time for an election, even if L is shorter (V33).
+	TakeoverElection
+	// TakeoverQuorumLost: a node that has lost its quorum waits for no leader or election (V34).
+	TakeoverQuorumLost
 	// PromiseTerm: a node promises only to its leader in its current term (W1 a).
 	PromiseTerm
 	// PromiseRootMatches: no promise if R shows another mode, group or a later epoch (W1 b, S1).
@@ -97,12 +101,6 @@ const (
 	WindowTerm
 	// WindowDeadlines: a new leader's deadlines allow for its predecessor's last window (W4).
 	WindowDeadlines
-	// WindowShort: the windows that follow an interruption are short (W10, V23).
-	WindowShort
-	// WindowCovers: a takeover after a short write also waits for earlier full ones (W10, S89).
-	WindowCovers
-	// WindowCandidates: a write that adds a takeover candidate is never short (W10, S90).
-	WindowCandidates
 	// WindowPropose: requests still queued when the window closes are not proposed (W2, S39).
 	WindowPropose
 	// WindowAgain: after a window reopens, serving waits for earlier proposals to apply (W1, S59).
@@ -147,6 +145,8 @@ const (
 	FailbackBackoff
 	// FailbackSettles: after a takeover, holders get time to renew before a failback (F1, V24).
 	FailbackSettles
+	// FailbackHolders: a failback waits until the installed leases are renewed or have expired (F1, V35).
+	FailbackHolders
 	// Resume: a new leader resumes its predecessor's import (section 6, V7).
 	Resume
 	// RecognizeWrite: after a lost response, a node recognizes its write by the nonce (section 6).

@@ -50,13 +50,13 @@ func Takeover(authorityLease time.Duration) time.Duration {
 		stepDown = time.Second     // the leader writes the root register until it notices the loss
 		requests = 2 * time.Second // arbiter calls, the client's next try and its reclaim
 	)
-	poll := authorityLease / 10
+	poll := NewDurations(authorityLease, DefaultElectionTimeout).RootReadInterval
 	return stepDown + poll + leases.AddDrift(authorityLease) + requests
 }
 
 // Limits for a failback, during which no lease is renewed. They do not depend on the authority lease.
 // An import that is abandoned after ImportLimit and ImportTakeoverDelay interrupts renewals for no
-// longer than a takeover at the defaults.
+// longer than a takeover after a failed election, at the defaults.
 const (
 	// VerifyLimit is the time in which the arbiter must rewrite all shards before a failback or
 	// handover. The rest of ImportLimit is for the root register and the Raft log.
@@ -88,7 +88,7 @@ func TooShort(ttl, killAfter, authorityLease time.Duration) bool {
 const DomainRenewInterval = time.Second
 
 // DomainTTL returns the TTL, in whole seconds, with which a delegate can grant and renew leases of
-// up to maxTTL throughout a takeover (D6). At the defaults it equals the default TTL ceiling.
+// up to maxTTL throughout a takeover (D6). At the defaults it is below the default TTL ceiling.
 func DomainTTL(maxTTL, authorityLease time.Duration) time.Duration {
 	ttl := maxTTL.Truncate(time.Second)
 	for ttl < leases.MaxTTL && leases.SubDrift(ttl) < maxTTL+DomainRenewInterval+Takeover(authorityLease) {

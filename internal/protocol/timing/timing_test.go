@@ -20,10 +20,9 @@ func TestDefaultsSurviveTakeover(t *testing.T) {
 	}
 }
 
-func TestDefaultDomainTTLEqualsCeiling(t *testing.T) {
-	if got := timing.DomainTTL(leases.DefaultTTL, authority.DefaultLease); got != 30*time.Second ||
-		authority.DefaultCeiling != 30*time.Second {
-		t.Errorf("got %v, want 30s and the default ceiling, %v", got, authority.DefaultCeiling)
+func TestDefaultDomainTTLIsBelowCeiling(t *testing.T) {
+	if got := timing.DomainTTL(leases.DefaultTTL, authority.DefaultLease); got > authority.DefaultCeiling {
+		t.Errorf("got %v, want at most the default ceiling, %v", got, authority.DefaultCeiling)
 	}
 	if got := timing.DomainTTL(leases.MaxTTL, authority.DefaultLease); got != leases.MaxTTL {
 		t.Errorf("for the longest TTL: got %v, want %v", got, leases.MaxTTL)
@@ -32,7 +31,8 @@ func TestDefaultDomainTTLEqualsCeiling(t *testing.T) {
 
 func TestSurvivingTTL(t *testing.T) {
 	for lease, want := range map[time.Duration]time.Duration{
-		time.Second:      10 * time.Second,
+		time.Second:      11 * time.Second,
+		2 * time.Second:  13 * time.Second,
 		5 * time.Second:  17 * time.Second,
 		10 * time.Second: 25 * time.Second,
 		time.Minute:      106 * time.Second,
@@ -44,8 +44,9 @@ func TestSurvivingTTL(t *testing.T) {
 }
 
 func TestAbandonedImportIsNoLongerThanTakeover(t *testing.T) {
-	if got := timing.ImportLimit + timing.ImportTakeoverDelay; got > authority.DefaultLease {
-		t.Errorf("members abandon an import after %v, want at most the default authority lease", got)
+	wait := timing.NewDurations(authority.DefaultLease, timing.DefaultElectionTimeout).ElectionWait
+	if got := timing.ImportLimit + timing.ImportTakeoverDelay; got > wait {
+		t.Errorf("members abandon an import after %v, want at most %v", got, wait)
 	}
 }
 
@@ -56,6 +57,21 @@ func TestEarlyRenewalsStayBelowAQuarterOfTheFullLoad(t *testing.T) {
 		d := timing.EarlyRenewInterval(clients, limit)
 		if (d == 0) != (clients >= limit/4) || d >= usual || d != 0 && time.Duration(4*clients)*usual > limit*d {
 			t.Fatalf("%d clients: got %v", clients, d)
+		}
+	}
+}
+
+func TestDurationsFollowTheSettings(t *testing.T) {
+	for _, c := range []struct{ lease, election, want time.Duration }{
+		{authority.DefaultLease, timing.DefaultElectionTimeout, 5 * time.Second},
+		{authority.DefaultLease, 10 * time.Second, 5 * time.Second},
+		{authority.DefaultLease, 600 * time.Millisecond, 3 * time.Second},
+		{authority.DefaultLease, 100 * time.Millisecond, authority.DefaultLease},
+		{authority.MaxLease, timing.DefaultElectionTimeout, authority.MaxLease},
+	} {
+		d := timing.NewDurations(c.lease, c.election)
+		if d.ElectionWait != c.want || d.RootReadInterval != c.want/10 {
+			t.Errorf("lease %v, election timeout %v: got %+v, want a wait of %v", c.lease, c.election, d, c.want)
 		}
 	}
 }

@@ -50,6 +50,7 @@ type Peer struct {
 	Gossip                         string // IP:port, if known
 	StartCount                     uint64
 	LastContact                    clock.Instant    // last direct contact, or 0
+	ProbeFailed                    bool             // a probe has failed since LastContact
 	RoundTrip                      time.Duration    // 0 until measured
 	SlowProbes                     int              // consecutive slow round trips
 	Release                        string           // empty until the first contact
@@ -123,11 +124,25 @@ func (d *Directory) RecordContact(n *peerv1.Node, change func(*Peer)) {
 		e.MaxLevel, e.AcceptedLevel, e.Level = n.GetMaxLevel(), n.GetAcceptedLevel(), n.GetLevel()
 	}
 	e.LastContact = d.cfg.Clock.Now()
+	e.ProbeFailed = false
 	if change != nil {
 		change(&e)
 	}
 	d.entries[e.ID] = e
 	d.closeUnused(before)
+}
+
+// RecordFailedProbe records that no server has responded at address.
+func (d *Directory) RecordFailedProbe(address string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	for id, e := range d.entries {
+		if e.Address == address {
+			e.ProbeFailed = true
+			d.entries[id] = e
+		}
+	}
 }
 
 // CertificateEndsBefore reports whether the peer has warned that its certificate or a CA expires before t.
@@ -173,6 +188,13 @@ func (d *Directory) closeUnused(address string) {
 func (d *Directory) Alive(id string) (Peer, bool) {
 	e, _ := d.Get(id)
 	return e, d.Recent(e.LastContact)
+}
+
+// Unresponsive reports whether a server is not alive and has failed a probe. Silence alone proves nothing, because
+// this node may have been paused.
+func (d *Directory) Unresponsive(id string) bool {
+	e, alive := d.Alive(id)
+	return !alive && e.ProbeFailed
 }
 
 // Reachable returns the servers that were in contact recently, sorted by name.

@@ -141,7 +141,9 @@ func (g *Group) Abort() { g.shutdown() }
 func (g *Group) raftConfig(notify chan<- bool) *raft.Config {
 	c := raft.DefaultConfig()
 	c.LocalID = raft.ServerID(g.cfg.ServerID)
-	c.HeartbeatTimeout, c.ElectionTimeout = g.cfg.ElectionTimeout, g.cfg.ElectionTimeout
+	c.ElectionTimeout = g.cfg.ElectionTimeout
+	// The library needs up to three of these to notice a crash, and an election needs a majority to have noticed.
+	c.HeartbeatTimeout = g.cfg.ElectionTimeout / 2
 	c.LeaderLeaseTimeout = g.cfg.ElectionTimeout / 2
 	c.CommitTimeout = min(50*time.Millisecond, g.cfg.ElectionTimeout/10)
 	c.SnapshotInterval, c.SnapshotThreshold, c.TrailingLogs = snapshotInterval, snapshotThreshold, trailingLogs

@@ -19,10 +19,11 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
+	"github.com/coordd/coordd/internal/protocol/timing"
 )
 
-// memberTimeout limits a member's calls at the default authority lease.
-var memberTimeout = authority.CallTimeout(authority.DefaultLease)
+// memberTimeout limits a member's calls at the default settings.
+var memberTimeout = timing.NewDurations(authority.DefaultLease, timing.DefaultElectionTimeout).RequestTimeout
 
 // singleLimits rates an only store.
 var singleLimits = check.Limits{

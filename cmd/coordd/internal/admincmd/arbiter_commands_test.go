@@ -134,7 +134,7 @@ func TestArbiterInit(t *testing.T) {
 	s.runReadOnly(0, "--arbiter-id "+v.ID, "init")
 	s.runReadOnly(0, "Nothing to change", "init --arbiter-id", v.ID)
 	s.runReadOnly(cli.ExitUsage, other, "init --arbiter-id", other)
-	for _, flag := range []string{"--authority-lease 2s", "--min-grace-period 2s", "--shards 2", "--shard-bytes 2048"} {
+	for _, flag := range []string{"--authority-lease 3s", "--min-grace-period 2s", "--shards 2", "--shard-bytes 2048"} {
 		s.runReadOnly(cli.ExitUsage, "settings cannot change", "init "+flag)
 	}
 }

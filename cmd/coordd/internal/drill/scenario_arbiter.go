@@ -46,7 +46,7 @@ var arbiterMinority = scenario{
 		s.cutOff(one)
 		s.setArbiterFault(subject.Cut, s.names(one)...)
 		s.awaitMode(node.ModeFallback)
-		s.wait(s.times.lease)
+		s.wait(s.times.members().OutageTimeout)
 
 		s.phase(handoverLimit, "partition healed")
 		s.reconnect()
@@ -87,7 +87,7 @@ var arbiterNeither = scenario{
 var arbiterOut = scenario{
 	Scenario: Scenario{
 		Name:        "arbiter-out",
-		Description: "No node can reach the arbiter for three authority lease periods.",
+		Description: "No node can reach the arbiter for several authority lease periods.",
 		Expected:    "Service continues. The leader keeps its authority through promises from the other nodes.",
 		Limit:       noInterruptionText,
 	},
@@ -107,7 +107,7 @@ var arbiterOut = scenario{
 var arbiterThrottled = scenario{
 	Scenario: Scenario{
 		Name:        "arbiter-throttled",
-		Description: "The arbiter rejects 90% of calls and delays the rest, for three authority lease periods.",
+		Description: "The arbiter rejects 90% of calls and delays the rest, for several authority lease periods.",
 		Expected:    "Service continues. The leader keeps its authority through promises and the calls that succeed.",
 		Limit:       noInterruptionText,
 	},

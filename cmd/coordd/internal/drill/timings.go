@@ -28,11 +28,10 @@ var (
 		authority.DefaultCeiling)
 )
 
-// newTimings chooses a TTL with the default ratio to the authority lease, unless an election needs
+// newTimings scales the default TTL like the members' timeouts, unless an election needs
 // a longer one. ceiling is the cluster's TTL ceiling before the drill.
 func newTimings(election, lease, rebootstrap, ceiling time.Duration) timings {
-	const ratio = float64(leases.DefaultTTL) / float64(authority.DefaultLease)
-	ttl := max(time.Duration(ratio*float64(lease)), 8*election).Round(time.Millisecond)
+	ttl := max(timing.Scale(leases.DefaultTTL, lease, election), 8*election).Round(time.Millisecond)
 	return timings{election: election, lease: lease, rebootstrap: rebootstrap, ttl: ttl, ceiling: max(ceiling, ttl)}
 }
 
@@ -73,8 +72,11 @@ func (t timings) recoveryTimeout() time.Duration {
 	return max(2*t.takeoverTime()+t.rebootstrap, 30*time.Second)
 }
 
-// outage is long enough for the authority lease and everything that depends on it to expire.
-func (t timings) outage() time.Duration { return 3 * t.lease }
+// members returns the polling intervals and timeouts of the members.
+func (t timings) members() timing.Durations { return timing.NewDurations(t.lease, t.election) }
+
+// outage is long enough for the authority lease and the members' timeouts to expire.
+func (t timings) outage() time.Duration { return 3 * t.members().OutageTimeout }
 
 // downtime keeps a staging node down long enough for the sampler to see a new leader.
 func (t timings) downtime() time.Duration { return 3*t.election + 2*time.Second }

@@ -34,7 +34,6 @@ const (
 	devNodes            = 3
 	devPortStep         = 10
 	devElectionTimeout  = 300 * time.Millisecond
-	devAuthorityLease   = 2 * time.Second
 	devRebootstrapAfter = 5 * time.Second
 	devStartTimeout     = 15 * time.Second
 	devStopTimeout      = 5 * time.Second
@@ -82,7 +81,7 @@ func NewDev() *cobra.Command {
 			defer stdout.Flush(context.WithoutCancel(cmd.Context()))
 			var store arbiter.Store
 			if kind.Value == "memory" {
-				store = setup.Memory(setup.Settings{Lease: devAuthorityLease})
+				store = setup.Memory(setup.Settings{})
 			}
 			sockets, err := os.MkdirTemp("", "coordd-dev-") // mode 0700
 			if err != nil {

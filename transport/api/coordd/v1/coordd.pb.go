@@ -5135,6 +5135,7 @@ type Authority struct {
 	RunsPaused         bool                   `protobuf:"varint,43,opt,name=runs_paused,json=runsPaused,proto3" json:"runs_paused,omitempty"`                    // a recovery of the arbiter has paused all runs and restores
 	ArbiterId          string                 `protobuf:"bytes,45,opt,name=arbiter_id,json=arbiterId,proto3" json:"arbiter_id,omitempty"`                        // empty until a store has responded
 	AnyArbiterId       bool                   `protobuf:"varint,20,opt,name=any_arbiter_id,json=anyArbiterId,proto3" json:"any_arbiter_id,omitempty"`            // this node was started with --arbiter-id any
+	HolderWaitMs       uint32                 `protobuf:"varint,46,opt,name=holder_wait_ms,json=holderWaitMs,proto3" json:"holder_wait_ms,omitempty"`            // how much longer the failback may wait for leases to be renewed or expire
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -5349,6 +5350,13 @@ func (x *Authority) GetAnyArbiterId() bool {
 		return x.AnyArbiterId
 	}
 	return false
+}
+
+func (x *Authority) GetHolderWaitMs() uint32 {
+	if x != nil {
+		return x.HolderWaitMs
+	}
+	return 0
 }
 
 // ArbiterHealth describes the arbiter, or one of its stores.
@@ -6379,7 +6387,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"topicBytes\x12*\n" +
 	"\x0egossip_members\x18\v \x01(\rH\x00R\rgossipMembers\x88\x01\x01B\x11\n" +
-	"\x0f_gossip_members\"\xaa\a\n" +
+	"\x0f_gossip_members\"\xd0\a\n" +
 	"\tAuthority\x12\x12\n" +
 	"\x04mode\x18\x01 \x01(\tR\x04mode\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x1d\n" +
@@ -6412,7 +6420,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"runsPaused\x12\x1d\n" +
 	"\n" +
 	"arbiter_id\x18- \x01(\tR\tarbiterId\x12$\n" +
-	"\x0eany_arbiter_id\x18\x14 \x01(\bR\fanyArbiterId\"\xac\x02\n" +
+	"\x0eany_arbiter_id\x18\x14 \x01(\bR\fanyArbiterId\x12$\n" +
+	"\x0eholder_wait_ms\x18. \x01(\rR\fholderWaitMs\"\xac\x02\n" +
 	"\rArbiterHealth\x12\x14\n" +
 	"\x05store\x18\x01 \x01(\tR\x05store\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\"\n" +
