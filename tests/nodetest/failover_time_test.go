@@ -108,27 +108,21 @@ func (c *Cluster) addJitter(d time.Duration) {
 	}
 }
 
-// The published costs of the stores rely on these rates.
+// The published costs of the stores rely on this rate.
 func TestIdleClusterMakesFewStoreRequests(t *testing.T) {
 	large(t)
-	const seconds, maxReads, maxWrites = 60, 540, 60
+	const seconds, perSecond = 60, 10
 
 	explore(t, scenario{config: cloudsApart(100 * time.Millisecond), cost: 10, run: func(c *Cluster) {
 		time.Sleep(10 * time.Second)
 
-		var reads, writes atomic.Int64
-		count := func(_ arbiter.Store, call faulty.Call) {
-			if call.Swap {
-				writes.Add(1)
-			} else {
-				reads.Add(1)
-			}
-		}
+		var requests atomic.Int64
+		count := func(arbiter.Store, faulty.Call) { requests.Add(1) }
 		c.Store(2).Observe.Store(&count)
 		time.Sleep(seconds * time.Second)
 
-		if reads.Load() > maxReads || writes.Load() > maxWrites {
-			c.Violationf("got %d reads and %d writes in %d s", reads.Load(), writes.Load(), seconds)
+		if got := requests.Load(); got > seconds*perSecond {
+			c.Violationf("got %d requests in %d s, want at most %d per second", got, seconds, perSecond)
 		}
 	}})
 }
