@@ -236,7 +236,7 @@ func (le *fallbackLessor) acquire(q *request) {
 // updateWaiters speeds up polling of the name's shard while clients are waiting.
 func (le *fallbackLessor) updateWaiters(name int) {
 	k := le.shards[le.n.s.shardOf(leaseNames[name])]
-	k.machine.SetHasWaiters(len(le.queues[name].waiting) > 0)
+	k.machine.SetHasWaiters(leaseNames[name], len(le.queues[name].waiting) > 0)
 	k.drive()
 }
 

@@ -216,7 +216,7 @@ func (r *Replicator) TrackWaiter(name string, waiting bool) {
 			d.waiters[name] = ruleOf(r.cfg.NameQuota(name))
 			d.waitingRules[d.waiters[name]]++
 		}
-		d.shard.SetHasWaiters(len(d.waiters) > 0)
+		d.shard.SetHasWaiters(name, waiting)
 	})
 }
 

@@ -255,7 +255,7 @@ func reclaimIntoMovedShard(w *harness, l *checker) {
 // Alice renews through n1 while n2 only polls.
 func renewalElsewhere(w *harness, l *checker) {
 	n1, n2 := w.serve(w.duringGrace(2, 1)), w.serve(w.duringGrace(2, 1))
-	n2.SetHasWaiters(true)
+	n2.SetHasWaiters(job, true)
 	l.call(alice, n1, reclaim(2, alice, raftToken(5)))
 	for range 4 {
 		w.advance(ttl/3, n2)

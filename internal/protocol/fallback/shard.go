@@ -25,6 +25,8 @@ const (
 	// Other nodes write the shard too, so it is polled while it has waiters or leases.
 	pollWithWaiters = 2 * time.Second
 	pollWithLeases  = 5 * time.Second
+	// minPollWithWaiters is the first interval while clients wait for a new lease. See waiterPoll.
+	minPollWithWaiters = 20 * time.Millisecond
 )
 
 // never is the wake time of a machine that needs no timer.
@@ -67,10 +69,12 @@ type Shard struct {
 	aheadOf    map[*leases.Quota]int // their number
 	reads      []read
 	delayReads bool // reads may wait for the next write
-	hasWaiters bool
 	responsive bool
 	inflight   *pendingAction // nil if idle
 	actions    uint64         // number of actions started
+
+	awaited      map[string]bool // names that clients wait for
+	awaitedGrant clock.Instant   // the latest observation.remoteGrant of a lease that had waiters, or 0
 
 	batching   bool
 	batchUntil clock.Instant // when the current batch stops waiting for more ops
@@ -133,6 +137,7 @@ func NewShard(index uint32, shards leases.Shards, set rules.Set, nonce func() ar
 	return &Shard{
 		index: index, shards: shards, rules: set, nonce: nonce, nextExpiry: never,
 		ahead: map[string]bool{}, aheadOf: map[*leases.Quota]int{}, reclaimed: map[string]bool{},
+		awaited: map[string]bool{},
 	}
 }
 
@@ -235,8 +240,16 @@ func (s *Shard) inflightOps() int {
 	return len(s.inflight.requests)
 }
 
-// SetHasWaiters sets whether any client waits for a name in the shard, which speeds up polling.
-func (s *Shard) SetHasWaiters(waiting bool) { s.hasWaiters = waiting }
+// SetHasWaiters sets whether any client waits for name, which speeds up polling.
+func (s *Shard) SetHasWaiters(name string, waiting bool) {
+	if !waiting {
+		delete(s.awaited, name)
+		return
+	}
+
+	s.awaited[name] = true
+	s.noteAwaitedGrant(name)
+}
 
 // SetResponsive sets whether the arbiter has recently responded to this node, perhaps for another shard.
 // Renewals and reclaims are then retried after a failure.

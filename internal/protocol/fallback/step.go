@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
@@ -97,14 +98,26 @@ func (s *Shard) batchDeadline(now clock.Instant) clock.Instant {
 // nextPoll returns the time of the next background read.
 func (s *Shard) nextPoll() clock.Instant {
 	switch {
-	case s.hasWaiters:
-		return s.lastRead.Add(pollWithWaiters)
+	case len(s.awaited) > 0:
+		return s.lastRead.Add(s.waiterPoll())
 	case len(s.view.Leases) > 0 || !s.usable:
 		return s.lastRead.Add(pollWithLeases)
 	case s.mayMissInstall():
 		return s.lastRead.Add(pollWithLeases)
 	}
 	return never
+}
+
+// waiterPoll returns the time between reads while clients wait. Only a read shows a release on another node, and
+// many leases last just milliseconds. So the interval is the age of the newest lease with waiters: it doubles with
+// each read, and a lease that is held for long soon costs no extra ones.
+func (s *Shard) waiterPoll() time.Duration {
+	if s.awaitedGrant == 0 {
+		return pollWithWaiters
+	}
+
+	age := s.lastRead.Sub(s.awaitedGrant)
+	return min(max(age, minPollWithWaiters), pollWithWaiters)
 }
 
 func (s *Shard) load() Action {

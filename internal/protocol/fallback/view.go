@@ -14,6 +14,10 @@ type observation struct {
 	lease   *leases.Lease
 	first   clock.Instant // end of the first action that returned the stamp
 	renewed bool          // this node has seen the lease with an earlier stamp
+
+	// remoteGrant is when this node first saw the lease, if another node granted it in this epoch. Otherwise it
+	// is 0, because the lease is old or will probably be released here.
+	remoteGrant clock.Instant
 }
 
 // setView replaces the cached view and returns events for the leases in the old one. t is the table
@@ -21,7 +25,7 @@ type observation struct {
 func (s *Shard) setView(now clock.Instant, view table.Shard, t *table.Table) []Event {
 	known := make(map[string]observation, len(view.Leases))
 	for _, l := range view.Leases {
-		seen := observation{lease: l, first: now}
+		seen := observation{lease: l, first: now, remoteGrant: s.remoteGrant(l, now, t != nil)}
 		if was, ok := s.known[l.Name]; ok && s.unchanged(was.lease, l) {
 			seen.first, seen.renewed = was.first, was.renewed
 		} else if ok {
@@ -42,7 +46,26 @@ func (s *Shard) setView(now clock.Instant, view table.Shard, t *table.Table) []E
 	}
 	s.view, s.known = view, known
 	s.updateNextExpiry()
+	for name := range s.awaited {
+		s.noteAwaitedGrant(name)
+	}
 	return events
+}
+
+// remoteGrant returns observation.remoteGrant for a lease that this node has just read or written.
+func (s *Shard) remoteGrant(l *leases.Lease, now clock.Instant, written bool) clock.Instant {
+	if was, ok := s.known[l.Name]; ok && was.lease.Token == l.Token {
+		return was.remoteGrant
+	}
+	if written || l.Token.Epoch() < s.cfg.Epoch {
+		return 0
+	}
+	return now
+}
+
+// noteAwaitedGrant updates awaitedGrant for a name that has waiters.
+func (s *Shard) noteAwaitedGrant(name string) {
+	s.awaitedGrant = max(s.awaitedGrant, s.known[name].remoteGrant)
 }
 
 // unchanged reports whether l is the same lease as was, with no renewal or reclaim in between.

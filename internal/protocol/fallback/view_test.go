@@ -36,7 +36,7 @@ func TestExpiryIsMeasuredBetweenReads(t *testing.T) {
 	w := newHarness(t, rules.Set{})
 	w.serve(afterGrace(2, 1)).do(acquire(alice, try1))
 	m := w.serve(afterGrace(2, 1))
-	m.SetHasWaiters(true)
+	m.SetHasWaiters(job, true)
 	for !m.start() {
 		_, w.now = m.Next(w.now)
 	}
@@ -162,11 +162,11 @@ func TestPollRateDependsOnLeasesAndWaiters(t *testing.T) {
 	if n := loads(w, time.Hour, m); n != 0 {
 		t.Errorf("without leases and waiters: %d loads", n)
 	}
-	m.SetHasWaiters(true)
+	m.SetHasWaiters(job, true)
 	if n := loads(w, time.Minute, m); n < 29 || n > 31 {
 		t.Errorf("with a waiter: %d loads a minute", n)
 	}
-	m.SetHasWaiters(false)
+	m.SetHasWaiters(job, false)
 	if n := loads(w, time.Hour, m); n != 0 {
 		t.Errorf("when the waiter has gone: %d loads", n)
 	}
@@ -180,6 +180,44 @@ func TestPollRateDependsOnLeasesAndWaiters(t *testing.T) {
 	}
 	if w.swaps != 0 {
 		t.Error("polling wrote the register")
+	}
+}
+
+func TestWaitersPollFasterOnlyForNewRemoteLeases(t *testing.T) {
+	const usual = int(time.Minute / pollWithWaiters)
+	for name, tt := range map[string]struct {
+		awaited string
+		local   bool          // the waiter's node grants the lease
+		age     time.Duration // of the lease when the waiter arrives
+		extra   int           // loads
+	}{
+		"new lease":    {awaited: job, extra: 6},
+		"old lease":    {awaited: job, age: pollWithLeases},
+		"local lease":  {awaited: job, local: true},
+		"another name": {awaited: "other"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newHarness(t, rules.Set{})
+			epoch := afterGrace(2, 1)
+			epoch.Ceiling = leases.MaxTTL
+			waiting, granting := w.serve(epoch), w.serve(epoch)
+			if tt.local {
+				granting = waiting
+			}
+
+			op := acquire(alice, try1)
+			op.TTL = leases.MaxTTL
+			granting.do(op).want(t, table.Granted)
+			waiting.do(acquire(bob, try2)).want(t, table.Rejected)
+			w.advance(tt.age, waiting)
+
+			before := w.loads
+			waiting.SetHasWaiters(tt.awaited, true)
+			w.advance(time.Minute, waiting)
+			if got := w.loads - before; got != usual+tt.extra {
+				t.Errorf("got %d loads in a minute, want %d", got, usual+tt.extra)
+			}
+		})
 	}
 }
 

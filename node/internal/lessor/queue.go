@@ -21,7 +21,7 @@ type waitQueue struct {
 	proposed   *pendingAcquire
 	waiting    []*pendingAcquire              // in order of seq
 	byAttempt  map[attemptKey]*pendingAcquire // index of waiting; nil until a request waits
-	backingOff bool                           // waiting for retryDelay before the next proposal
+	backingOff bool                           // waiting for backOff's delay before the next proposal
 }
 
 // pendingAcquire is an acquire request that has no response yet.
@@ -287,7 +287,7 @@ func (le *Lessor) yield(q *waitQueue, name string) bool {
 	if !shared || !r.turnsFor(name).mustYield(name) {
 		return false
 	}
-	le.backOff(q, name)
+	le.backOff(q, name, minTurnPause)
 	return true
 }
 
@@ -384,7 +384,7 @@ func (le *Lessor) finishAcquire(q *waitQueue, r table.Result, err error) {
 		c.reply(leases.Grant{}, le.acquireError(c.Name, r, err))
 	}
 	if transient {
-		le.backOff(q, c.Name)
+		le.backOff(q, c.Name, retryDelay)
 	}
 	le.advance(c.Name)
 }
@@ -403,10 +403,10 @@ func (le *Lessor) isTransient(c *pendingAcquire, err error) bool {
 	return c.waited && (errors.Is(err, leases.ErrUnavailable) || errors.Is(err, leases.ErrExhausted))
 }
 
-// backOff pauses a queue for retryDelay. The caller must hold mu.
-func (le *Lessor) backOff(q *waitQueue, name string) {
+// backOff pauses a queue for delay. The caller must hold mu.
+func (le *Lessor) backOff(q *waitQueue, name string, delay time.Duration) {
 	q.backingOff = true
-	clock.AfterFunc(le.cfg.Clock, le.cfg.Clock.Now().Add(retryDelay), func() {
+	clock.AfterFunc(le.cfg.Clock, le.cfg.Clock.Now().Add(delay), func() {
 		le.mu.Lock()
 		defer le.mu.Unlock()
 		q.backingOff = false

@@ -18,10 +18,12 @@ import (
 // Turns only delay acquires, so safety does not depend on them.
 
 const (
-	// turnTimeout is how long a free name is left to another node. That node polls every 2 s.
+	// turnTimeout is how long a free name is left to another node. That node polls at least every 2 s.
 	turnTimeout = 4 * time.Second
-	// turnInterval is the least time between updates of a list.
-	turnInterval = 250 * time.Millisecond
+	// The pause between updates of a list is short after a change, because a name stays free until the next node
+	// sees that a turn is over. It doubles while the list stays the same.
+	minTurnPause = 10 * time.Millisecond
+	maxTurnPause = 250 * time.Millisecond
 	// maxTurns limits a list. The oldest turns are dropped, because their nodes may be gone.
 	maxTurns = 256
 )
@@ -44,6 +46,7 @@ type turnList struct {
 	offered map[turn]clock.Instant // since when the name has been left free for each turn
 	missed  map[turn]bool          // turns that timed out
 	lastEnd clock.Instant          // when a lease in the shard was last seen to end
+	pause   time.Duration          // follows the next update
 
 	updating, outdated bool // updateLoop is running; it must update again
 }
@@ -53,7 +56,7 @@ func (r *fallbackReplicator) turnsFor(name string) *turnList {
 	shard := r.config.Shards.Of(name)
 	if r.turns[shard] == nil {
 		r.turns[shard] = &turnList{
-			r: r, key: r.config.TurnsKey(shard),
+			r: r, key: r.config.TurnsKey(shard), pause: maxTurnPause,
 			wanted: map[string]bool{}, offered: map[turn]clock.Instant{}, missed: map[turn]bool{},
 		}
 	}
@@ -125,12 +128,24 @@ func (l *turnList) updateLoop(ctx context.Context) {
 		l.outdated = false
 		le.mu.Unlock()
 		err := l.update(ctx) // after other errors, the next grant refreshes the list again
-		stopped := clock.Wait(ctx, le.cfg.Clock, le.cfg.Clock.Now().Add(turnInterval)) != nil
+		stopped := l.wait(ctx) != nil
 		le.mu.Lock()
 		again = !stopped && (l.outdated || errors.Is(err, arbiter.ErrConflict))
 		l.updating = again
 		le.mu.Unlock()
 	}
+}
+
+// wait pauses after an update. The caller must not hold mu.
+func (l *turnList) wait(ctx context.Context) error {
+	le := l.r.lessor
+
+	le.mu.Lock()
+	until := le.cfg.Clock.Now().Add(l.pause)
+	l.pause = min(2*l.pause, maxTurnPause)
+	le.mu.Unlock()
+
+	return clock.Wait(ctx, le.cfg.Clock, until)
 }
 
 // update reads the register and writes this node's changes. The caller must not hold mu.
@@ -166,6 +181,10 @@ func (l *turnList) update(ctx context.Context) error {
 
 // record stores the register's content, and forgets the turns that have left it.
 func (l *turnList) record(turns []turn) {
+	if !slices.Equal(turns, l.turns) {
+		l.pause = minTurnPause
+	}
+
 	l.turns = turns
 	maps.DeleteFunc(l.offered, func(t turn, _ clock.Instant) bool { return !slices.Contains(turns, t) })
 	maps.DeleteFunc(l.missed, func(t turn, _ bool) bool { return !slices.Contains(turns, t) })

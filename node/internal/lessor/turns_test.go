@@ -3,6 +3,8 @@ package lessor
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -78,6 +80,53 @@ func TestOvertakingIsBounded(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestShortLeasesPassQuicklyBetweenNodes(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		const (
+			nodes     = 4
+			roundTrip = 10 * time.Millisecond
+			hold      = 10 * time.Millisecond
+			limit     = nodes * (hold + 10*roundTrip) // all other nodes may go first
+		)
+		f := newFallbackCluster(t, nodes, true)
+		f.latency.Store(int64(roundTrip))
+
+		var sessions []*session
+		for _, le := range f.nodes {
+			sessions = append(sessions, openSession(t, le))
+		}
+
+		random := rand.New(rand.NewPCG(1, 1))
+		for round := range 20 {
+			var workers sync.WaitGroup
+			waits := make([]time.Duration, nodes)
+			for i, s := range sessions {
+				time.Sleep(time.Duration(random.Int64N(int64(3 * roundTrip))))
+				workers.Go(func() {
+					began := time.Now()
+					g, err := s.Acquire(t.Context(), newRequest(leases.Forever))
+					if err != nil {
+						t.Error(err)
+						return
+					}
+					waits[i] = time.Since(began)
+
+					time.Sleep(hold)
+					if err := s.Release(t.Context(), leases.Ref{Name: "x", Token: g.Token}); err != nil {
+						t.Error(err)
+					}
+				})
+			}
+			workers.Wait()
+
+			if slices.Max(waits) > limit {
+				t.Fatalf("round %d: the nodes waited for %v, want at most %v", round, waits, limit)
+			}
+			time.Sleep(time.Second)
+		}
+	})
 }
 
 func TestUnusedTurnDelaysOthersOnce(t *testing.T) {
