@@ -205,7 +205,7 @@ model: ## check the protocol models (needs spin, takes hours)
 	for script in docs/design/model/check-*.sh; do $$script; done
 
 .PHONY: bench
-bench: build ## compare with etcd and Redis (6 minutes, or ARGS=-quick)
+bench: build ## compare with etcd and Redis (9 minutes, or ARGS=-quick)
 	$(STEP) 'etcd and Redis' scripts/peers
 	go build -C bench -o ../bin/bench .
 	PATH="$$PATH:$(CURDIR)/bin/redis/bin" bin/bench -etcd bin/etcd $(ARGS)

@@ -39,23 +39,18 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 	if err != nil {
 		return err
 	}
-	table := httptest.NewServer(fakedynamo.New("coordd"))
-	b.onClose(table.Close)
-	opened, err := dynamodb.Open(ctx, dynamodb.Config{Table: "coordd", Region: "local", Endpoint: table.URL})
+	replica, endpoint, err := b.startStore(ctx)
 	if err != nil {
 		return err
 	}
-	stores := []storeset.Replica{{Store: opened, Name: opened.Health().Store}}
+	stores := []storeset.Replica{replica}
 	info, err := setup.Init(ctx, stores, setup.Settings{}, storeset.Options{})
 	if err != nil {
 		return err
 	}
 	store := storeset.New(info.ID, stores, nil)
 	b.onClose(store.Close)
-	common := []string{
-		"serve", "--http", "off", "--arbiter", "dynamodb://coordd?region=local&endpoint=" + table.URL,
-		"--arbiter-id", info.ID,
-	}
+	common := []string{"serve", "--http", "off", "--arbiter", storeURL(endpoint), "--arbiter-id", info.ID}
 	var tls *transport.TLS
 	if s.tls {
 		var flags []string
@@ -72,8 +67,13 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 			args = append(args, "--data-dir", filepath.Join(b.dir, name))
 		}
 		if s.wan { // members i and i^1 share a site
-			local := func(c net.Conn) bool { return dialedBy(c, b.pid(name)) || dialedBy(c, b.pid(names[i^1])) }
-			if advertised[i], err = b.proxy(listen[i], local); err != nil {
+			route := func(c net.Conn) link {
+				if dialer(c, b.pid(name), b.pid(names[i^1])) >= 0 {
+					return delayBy(0)
+				}
+				return delayBy(siteDelay)
+			}
+			if advertised[i], err = b.proxy(listen[i], route); err != nil {
 				return err
 			}
 			args = append(args, "--site", fmt.Sprint("site", i/2+1), "--advertise", advertised[i])
@@ -105,6 +105,20 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 	b.open = coorddOpener(addrs, tls, embedded, options)
 	return nil
 }
+
+// startStore starts an in-memory DynamoDB server. It returns a client and the server's address.
+func (b *testbed) startStore(ctx context.Context) (storeset.Replica, string, error) {
+	table := httptest.NewServer(fakedynamo.New("coordd"))
+	b.onClose(table.Close)
+
+	opened, err := dynamodb.Open(ctx, dynamodb.Config{Table: "coordd", Region: "local", Endpoint: table.URL})
+	if err != nil {
+		return storeset.Replica{}, "", err
+	}
+	return storeset.Replica{Store: opened, Name: opened.Health().Store}, table.Listener.Addr().String(), nil
+}
+
+func storeURL(addr string) string { return "dynamodb://coordd?region=local&endpoint=http://" + addr }
 
 // coorddOpener returns the function that connects a row's workers. Clients use embedded unless it is nil.
 func coorddOpener(

@@ -1,8 +1,10 @@
 // Command bench runs one closed loop against coordd, etcd and Redis, and writes the results as a
-// Markdown table, JSON and an SVG chart. It needs Linux. See README.md for the method.
+// Markdown table, JSON and an SVG chart. It also measures how long faults pause the grants of coordd
+// and etcd. It needs Linux. See README.md for the method.
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -27,6 +29,7 @@ type settings struct {
 	Rounds     int           `json:"rounds"`
 
 	rows                []*row
+	failovers           []failoverRow
 	out                 string
 	coordd, etcd, redis string // programs
 }
@@ -80,13 +83,18 @@ func parse(args []string) (s settings, err error) {
 			s.rows = append(s.rows, r)
 		}
 	}
-	if len(s.rows) == 0 {
+	for _, r := range failoverRows {
+		names = append(names, r.name)
+		if pattern.MatchString(r.name) {
+			s.failovers = append(s.failovers, r)
+		}
+	}
+	if len(s.rows) == 0 && len(s.failovers) == 0 {
 		return s, fmt.Errorf("-only %q matches none of %v", *only, names)
 	}
 	return s, nil
 }
 
-// run writes the results even if rows fail or the run is interrupted.
 func run(ctx context.Context, s settings) error {
 	if err := os.MkdirAll(s.out, 0o777); err != nil {
 		return err
@@ -94,7 +102,20 @@ func run(ctx context.Context, s settings) error {
 	// The in-memory arbiter accepts any credentials. Members inherit these.
 	os.Setenv("AWS_ACCESS_KEY_ID", "local")
 	os.Setenv("AWS_SECRET_ACCESS_KEY", "local")
-	r := &report{Machine: harness.ThisMachine(), At: time.Now(), Settings: s, Rows: s.rows, Versions: versions(s)}
+
+	loadErr := runLoads(ctx, s)
+	failoverErr := runFailovers(ctx, s)
+	return cmp.Or(loadErr, failoverErr)
+}
+
+// runLoads measures latency and throughput. It writes the results even if rows fail or the run is interrupted.
+func runLoads(ctx context.Context, s settings) error {
+	if len(s.rows) == 0 {
+		return nil
+	}
+
+	r := &report{Machine: harness.ThisMachine(), At: time.Now(), Settings: s, Rows: s.rows}
+	r.Versions = versions(s.etcd, s.redis)
 	timed := slices.DeleteFunc(slices.Clone(s.rows), func(r *row) bool { return r.Name == memoryRow })
 	for round := 1; round <= s.Rounds; round++ {
 		for rest := timed; len(rest) > 0; {

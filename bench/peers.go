@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -23,8 +24,8 @@ import (
 )
 
 // versions returns the version lines of the peers that are installed.
-func versions(s settings) (lines []string) {
-	for _, program := range []string{s.etcd, s.redis} {
+func versions(programs ...string) (lines []string) {
+	for _, program := range programs {
 		if out, err := exec.Command(program, "--version").Output(); err == nil {
 			line, _, _ := strings.Cut(string(out), "\n")
 			line, _, _ = strings.Cut(line, " sha=")
@@ -41,38 +42,63 @@ func (b *testbed) startEtcd(ctx context.Context, s servers) error {
 		return err
 	}
 	addrs, peers := addrs[:3], addrs[3:]
-	for i, addr := range addrs {
-		name := fmt.Sprint("e", i)
-		if err := b.launch(name, b.etcd, "--name", name, "--data-dir", filepath.Join(b.dir, name),
-			"--log-level", "error",
-			"--listen-client-urls", "http://"+addr, "--advertise-client-urls", "http://"+addr,
-			"--listen-peer-urls", "http://"+peers[i], "--initial-advertise-peer-urls", "http://"+peers[i],
-			"--initial-cluster", fmt.Sprintf("e0=http://%s,e1=http://%s,e2=http://%s", peers[0], peers[1], peers[2]),
-			"--unsafe-no-fsync="+strconv.FormatBool(!s.disk),
-		); err != nil {
-			return err
-		}
-	}
-	probe, err := dialEtcd(addrs[0])
+
+	findLeader, err := b.launchEtcd(addrs, peers, peers, "--unsafe-no-fsync="+strconv.FormatBool(!s.disk))
 	if err != nil {
 		return err
 	}
-	b.onClose(func() { probe.Close() })
-	leader, err := b.awaitLeader(ctx, func(ctx context.Context) (int, error) {
-		leader, none := 0, errors.New("etcd has no leader")
-		for i, addr := range addrs {
-			status, err := probe.Status(ctx, addr)
-			if err != nil {
-				return 0, err
-			}
-			if status.Leader == status.Header.MemberId {
-				leader, none = i, nil
-			}
-		}
-		return leader, none
-	})
+
+	leader, err := b.awaitLeader(ctx, findLeader)
 	b.open = func(r *row) (*harness.Target, error) { return openEtcd(r, addrs[leader]) }
 	return err
+}
+
+// launchEtcd starts the members e0 to e2. They listen for clients on addrs and for each other on peers, which
+// they reach through advertised.
+func (b *testbed) launchEtcd(
+	addrs, peers, advertised []string, flags ...string,
+) (findLeader func(context.Context) (int, error), err error) {
+	cluster := fmt.Sprintf("e0=http://%s,e1=http://%s,e2=http://%s", advertised[0], advertised[1], advertised[2])
+	for i, addr := range addrs {
+		name := fmt.Sprint("e", i)
+		args := []string{
+			"--name", name, "--data-dir", filepath.Join(b.dir, name), "--log-level", "error",
+			"--listen-client-urls", "http://" + addr, "--advertise-client-urls", "http://" + addr,
+			"--listen-peer-urls", "http://" + peers[i], "--initial-advertise-peer-urls", "http://" + advertised[i],
+			"--initial-cluster", cluster,
+		}
+		if err := b.launch(name, b.etcd, append(args, flags...)...); err != nil {
+			return nil, err
+		}
+	}
+
+	c, err := dialEtcd(addrs[0])
+	if err != nil {
+		return nil, err
+	}
+	b.onClose(func() { c.Close() })
+
+	return func(ctx context.Context) (int, error) { return etcdLeader(ctx, c, addrs) }, nil
+}
+
+// etcdLeader returns the leader's index if all members follow it.
+func etcdLeader(ctx context.Context, c *clientv3.Client, addrs []string) (int, error) {
+	var members, leaders []uint64
+	for _, addr := range addrs {
+		status, err := c.Status(ctx, addr)
+		if err != nil {
+			return 0, err
+		}
+		members = append(members, status.Header.MemberId)
+		leaders = append(leaders, status.Leader)
+	}
+
+	leader := slices.Index(members, leaders[0])
+	agreed := len(slices.Compact(leaders)) == 1
+	if leader < 0 || !agreed {
+		return 0, errors.New("etcd has no leader that all members follow")
+	}
+	return leader, nil
 }
 
 func dialEtcd(addr string) (*clientv3.Client, error) {
@@ -113,13 +139,18 @@ func openEtcd(r *row, addr string) (*harness.Target, error) {
 // queue, so it needs no range read.
 func transactionWorker(c *clientv3.Client, key string, lease clientv3.LeaseID) harness.Worker {
 	return harness.Timed(func(ctx context.Context) error {
-		res, err := c.Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision(key), "=", 0)).
-			Then(clientv3.OpPut(key, "", clientv3.WithLease(lease))).Commit()
-		return expect(err == nil && res.Succeeded, err)
+		return createKey(ctx, c, key, lease)
 	}, func(ctx context.Context) error {
 		_, err := c.Delete(ctx, key)
 		return err
 	})
+}
+
+// createKey fails if the key exists.
+func createKey(ctx context.Context, c *clientv3.Client, key string, lease clientv3.LeaseID) error {
+	res, err := c.Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision(key), "=", 0)).
+		Then(clientv3.OpPut(key, "", clientv3.WithLease(lease))).Commit()
+	return expect(err == nil && res.Succeeded, err)
 }
 
 // unlock deletes a key if it still has the holder's value.
@@ -189,7 +220,7 @@ func (b *testbed) startEcho(ctx context.Context, s servers) error {
 		return err
 	}
 	if s.wan {
-		if addr, err = b.proxy(addr, func(net.Conn) bool { return false }); err != nil {
+		if addr, err = b.proxy(addr, func(net.Conn) link { return delayBy(siteDelay) }); err != nil {
 			return err
 		}
 	}

@@ -20,6 +20,9 @@ import (
 // maxConns limits the connections that the workers share, for clients that multiplex.
 const maxConns = 4
 
+// memoryDir holds the data of servers whose disk is not measured.
+const memoryDir = "/dev/shm"
+
 // testbed is a running set of servers.
 type testbed struct {
 	settings
@@ -35,22 +38,30 @@ type testbed struct {
 }
 
 // start returns when the servers are ready. The caller must close b, even after an error.
-func (b *testbed) start(ctx context.Context, s servers) (err error) {
+func (b *testbed) start(ctx context.Context, s servers) error {
 	ctx, cancel := context.WithTimeout(ctx, harness.StartTimeout+time.Duration(s.held)*100*time.Microsecond)
 	defer cancel()
-	parent := "/dev/shm"
+	parent := memoryDir
 	if s.disk {
 		parent = b.out
 	}
+	if err := b.init(parent); err != nil {
+		return err
+	}
+	return map[string]func(context.Context, servers) error{
+		"coordd": b.startCoordd, "etcd": b.startEtcd, "redis": b.startRedis, "echo": b.startEcho,
+	}[s.program](ctx, s)
+}
+
+// init prepares b to launch servers, with their data and logs under parent.
+func (b *testbed) init(parent string) (err error) {
 	if b.dir, err = os.MkdirTemp(parent, "coordd-bench-"); err != nil {
 		return err
 	}
 	b.onClose(func() { os.RemoveAll(b.dir) })
 	b.processes = map[string]*harness.Process{}
 	b.verify = func(context.Context) error { return nil }
-	return map[string]func(context.Context, servers) error{
-		"coordd": b.startCoordd, "etcd": b.startEtcd, "redis": b.startRedis, "echo": b.startEcho,
-	}[s.program](ctx, s)
+	return nil
 }
 
 func (b *testbed) onClose(f func()) { b.cleanups = append(b.cleanups, f) }
@@ -95,6 +106,16 @@ func (b *testbed) launch(name, program string, args ...string) error {
 	b.processes[name] = p
 	b.onClose(func() { _ = p.Wait(0) })
 	return nil
+}
+
+// kill sends SIGKILL to a server and waits for it to exit.
+func (b *testbed) kill(name string) {
+	b.mu.Lock()
+	p := b.processes[name]
+	delete(b.processes, name)
+	b.mu.Unlock()
+
+	_ = p.Wait(0)
 }
 
 // pid returns a server's process ID, or 0 if it was not launched.

@@ -14,7 +14,7 @@ func TestForwardDelaysPipelinedWritesOnce(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		src, in := io.Pipe()
 		out, dst := io.Pipe()
-		go forward(dst, src, siteDelay)
+		go forward(dst, src, delayBy(siteDelay))
 		began := time.Now()
 		for _, s := range []string{"a", "b", "c"} {
 			io.WriteString(in, s)
@@ -26,7 +26,7 @@ func TestForwardDelaysPipelinedWritesOnce(t *testing.T) {
 	})
 }
 
-func TestDialedByIdentifiesTheProcess(t *testing.T) {
+func TestDialerIdentifiesTheProcess(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -42,7 +42,7 @@ func TestDialedByIdentifiesTheProcess(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer accepted.Close()
-	if self, parent := dialedBy(accepted, os.Getpid()), dialedBy(accepted, os.Getppid()); !self || parent {
-		t.Errorf("this process: %v, its parent: %v; want true and false", self, parent)
+	if got := dialer(accepted, os.Getppid(), os.Getpid()); got != 1 {
+		t.Errorf("got index %d, want 1 for this process", got)
 	}
 }
