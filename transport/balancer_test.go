@@ -213,3 +213,56 @@ func TestClientLeavesAMemberBehindABalancerThatNeverOpensASession(t *testing.T) 
 		}
 	})
 }
+
+func TestUnreachableLeaderIsNotDialedInTheBackground(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		var redirect atomic.Bool
+		b := &backend{open: func(context.Context) error {
+			if redirect.Swap(false) {
+				return &leases.NotLeaderError{Node: "n2", Leader: "n1:7420"}
+			}
+			return nil
+		}}
+		defer serveOn(t, f.Host("lb"), b, func(cfg *server.Config) {
+			cfg.Members = func() (all, standbys []string) { return []string{"n1:7420"}, nil }
+		})()
+		c := newBalancedClient(t, f)
+		defer c.conn.Close()
+
+		redirect.Store(true)
+		if _, err := c.conn.Open(t.Context(), c.id, "", nil); err != nil {
+			t.Fatal(err)
+		}
+
+		time.Sleep(time.Hour)
+		if got := strings.Count(c.network.dialed(), "n1"); got != 1 {
+			t.Errorf("got %d dials of the leader, want 1", got)
+		}
+	})
+}
+
+func TestUnreachableStandbyIsDialedOnceInARollingRestart(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		f := memnet.New(1)
+		defer serveManyClients(t, f, "lb")()
+		c := newBalancedClient(t, f)
+		defer c.conn.Close()
+
+		dials := 0
+		for range 4 {
+			c.session.Close()
+			time.Sleep(time.Second)
+			if _, err := c.open(1); err != nil {
+				t.Fatal(err)
+			}
+
+			time.Sleep(50 * time.Second)
+			dials += strings.Count(c.network.dialed(), "n2")
+		}
+
+		if dials != 1 {
+			t.Errorf("got %d dials of the member, want 1", dials)
+		}
+	})
+}

@@ -32,6 +32,7 @@ import (
 )
 
 const (
+	backoffBase  = 100 * time.Millisecond
 	backoffLimit = 3 * time.Second
 	idleTimeout  = time.Minute
 	// maxLinkUsers limits the sessions and calls that share a link. It is well below the server's
@@ -43,7 +44,7 @@ const (
 // calls fail with leases.ErrUnavailable if the request was never sent, with the node's error if it
 // responded, and with leases.ErrUnknownOutcome otherwise. The caller must close it.
 func NewClientConn(addr string, t *TLS, n Network) (*grpc.ClientConn, error) {
-	l, err := newLink(addr, t, n, 0, new(atomic.Pointer[string]))
+	l, err := newLink(addr, t, n, 0, backoffBase, new(atomic.Pointer[string]))
 	if err != nil {
 		return nil, err
 	}
@@ -77,7 +78,10 @@ type link struct {
 }
 
 // newLink returns a link that disconnects after the idle time (0: never) and reconnects on demand.
-func newLink(addr string, t *TLS, n Network, idle time.Duration, ticket *atomic.Pointer[string]) (*link, error) {
+// After a failed dial, it dials again on its own, first after retryDelay.
+func newLink(
+	addr string, t *TLS, n Network, idle, retryDelay time.Duration, ticket *atomic.Pointer[string],
+) (*link, error) {
 	l := &link{addr: addr, key: addr, created: time.Now()}
 	connect := func(ctx context.Context, addr string) (net.Conn, error) {
 		ctx, cancel := context.WithTimeout(ctx, wire.ConnectTimeout)
@@ -89,6 +93,10 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration, ticket *atomic.
 		return admission.OnQueued(conn, func() { l.queuedAt.Store(new(time.Now())) }), nil
 	}
 	dial := func(ctx context.Context, _ string) (net.Conn, error) {
+		// gRPC would allow as long as retryDelay.
+		ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
+		defer cancel()
+
 		l.dials.Add(1)
 		l.accepted.Store(false)
 		l.queuedAt.Store(nil)
@@ -117,7 +125,7 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration, ticket *atomic.
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
-				BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: backoffLimit,
+				BaseDelay: retryDelay, Multiplier: 1.6, Jitter: 0.2, MaxDelay: max(retryDelay, backoffLimit),
 			},
 			MinConnectTimeout: handshakeTimeout,
 		}),
@@ -142,7 +150,14 @@ func newLink(addr string, t *TLS, n Network, idle time.Duration, ticket *atomic.
 
 // newLink returns a link with the settings of c.
 func (c *Conn) newLink(addr string) (*link, error) {
-	l, err := newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout, &c.ticket)
+	// An advertised address may never be reachable from here, so it is dialed only on demand: a call
+	// replaces a link that has failed.
+	retryDelay := backoffBase
+	if c.isAdvertised(addr) {
+		retryDelay = 2 * idleTimeout
+	}
+
+	l, err := newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout, retryDelay, &c.ticket)
 	if err == nil {
 		l.onRefused = func() { c.recordRefusal(addr) }
 	}

@@ -54,6 +54,8 @@ type reconnectState struct {
 	redialed       time.Time // when the client replaced a broken connection to a balancer; kept too
 	forServingNode bool      // that node's session chose the standbys, so a domain's session keeps them
 
+	membersFailed bool // the latest check of an advertised address failed
+
 	estimate time.Duration // the latest leases.Info.ReconnectTime
 
 	backends map[string]string           // by configured address, the member that its latest check reached
@@ -168,7 +170,9 @@ func (s *session) keepStandby(soon bool) {
 				"turn off the load balancer's session affinity, or add an address at another site",
 				"addr", dialAddr(s.link.addr))
 		}
-		if !found || checks%refreshEvery == 0 {
+
+		failed := !found && !postponed
+		if failed || checks%refreshEvery == 0 {
 			s.refreshMembers()
 		}
 	}
@@ -216,22 +220,52 @@ func (c *Conn) checkStandbys(session context.Context, redial bool) (found, postp
 	r := &c.reconnect
 	addrs, twin := r.standbys, r.twin
 	postponed = twin != "" && !c.connected(twin) && r.estimate > 0 && time.Since(r.disturbed) < twinDelay
+	// Members that the client seems to reach only through its balancer are dialed no more often than the twin.
+	skipMembers := twin != "" && r.membersFailed && (postponed || !redial)
 	c.mu.Unlock()
+
 	for i, addr := range addrs {
-		for tries, again := 1, addr != twin || !postponed; again && session.Err() == nil; tries++ {
-			found = c.checkStandby(session, addr, redial)
-			c.mu.Lock()
-			again = addr == twin && redial && tries < twinDials && !r.suits(addr)
-			if found && session.Err() == nil {
-				r.standbys = slices.Concat(addrs[i:], addrs[:i])
-			}
-			c.mu.Unlock()
-			if found {
-				return true, postponed
-			}
+		if addr == twin && postponed || skipMembers && c.isAdvertised(addr) {
+			continue
+		}
+
+		dials := 1
+		if addr == twin && redial {
+			dials = twinDials
+		}
+		if !c.findStandbyAt(session, addr, dials, redial) {
+			continue
+		}
+
+		c.mu.Lock()
+		if session.Err() == nil {
+			r.standbys = slices.Concat(addrs[i:], addrs[:i])
+		}
+		c.mu.Unlock()
+
+		return true, postponed
+	}
+
+	return false, postponed
+}
+
+// findStandbyAt repeats checkStandby, up to the given number of dials, while addr leads to an unsuitable member.
+func (c *Conn) findStandbyAt(session context.Context, addr string, dials int, redial bool) bool {
+	for i := 0; i < dials && session.Err() == nil; i++ {
+		if c.checkStandby(session, addr, redial) {
+			return true
+		}
+
+		c.mu.Lock()
+		suits := c.reconnect.suits(addr)
+		c.mu.Unlock()
+
+		if suits {
+			break
 		}
 	}
-	return false, postponed
+
+	return false
 }
 
 // checkStandby calls addr, which connects if necessary. If redial is set, it closes a connection that does not suit.
@@ -251,6 +285,9 @@ func (c *Conn) checkStandby(session context.Context, addr string, redial bool) b
 	}
 	c.mu.Lock()
 	suits, unused := c.reconnect.suits(addr), l.refs == 1
+	if c.isAdvertised(addr) && session.Err() == nil {
+		c.reconnect.membersFailed = err != nil
+	}
 	c.mu.Unlock()
 	c.releaseLink(l, (err != nil || !suits && redial && unused) && session.Err() == nil)
 	return err == nil && suits

@@ -125,6 +125,26 @@ def test_discovers_members(proxy: Proxy, name: str, advance: Advance) -> None:
         renews(lease, advance)
 
 
+def test_unreachable_members_are_dialed_rarely(proxy: Proxy, advance: Advance, monkeypatch: pytest.MonkeyPatch) -> None:
+    del proxy.rules["status"]
+    transport = coordd.Client(proxy.url)._transport
+    transport._discover_at = math.inf
+    failed: list[_request.Member] = []
+    connect = _request.Member.connect
+
+    def only_balancer(member: _request.Member, timeout: float) -> socket.socket:
+        if member.listed and member.pin is transport._pin:
+            failed.append(member)
+            raise TimeoutError
+        return connect(member, timeout)
+
+    monkeypatch.setattr(_request.Member, "connect", only_balancer)
+    for pause, want in (0, 3), (30, 3), (300, 6):
+        advance(pause)
+        transport._discover()
+        assert len(failed) == want
+
+
 def test_one_member_does_not_hide_the_others(
     proxy: Proxy, cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

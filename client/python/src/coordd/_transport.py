@@ -31,6 +31,7 @@ CLIENT_LIMIT = "connected clients"  # the resource of an EXHAUSTED error
 MAX_REFUSED_BACKOFF = 30.0  # with less, refused clients would cost a member more than holders do
 WARN_AFTER, WARN_EVERY = 2.0, 60.0
 DISCOVER_EVERY = 30.0
+PROBE_AGAIN_AFTER = 300.0  # if no member responded at its own address, as behind a load balancer
 MAX_DISCOVERED = 16
 # These succeed only in the cluster that granted the lease, so a member need not name it.
 HOLDER_PATHS = {"/v1/renew", "/v1/reclaim", "/v1/release", "/v1/run/start", "/v1/run/finish", "/v1/checkpoint/put"}
@@ -100,6 +101,7 @@ class Transport:
         self._discovered: list[Member] = []
         self._sites: dict[str, str] = {}  # of the reachable members, by name
         self._discover_at = 0.0
+        self._probe_at = 0.0
         self._is_default = list(addresses) == [DEFAULT_ADDR]
         self._credentials = credentials
         self._preferred = self._configured[0]  # the member to try first
@@ -364,7 +366,14 @@ class Transport:
             found = listed.pop(str(member), None)
             member.listed, member.node = found is not None, found.node if found else ""
         self._sites = {m["name"]: m["site"] for m in status["cluster"]["members"] if m["reachable"]}
-        for member in listed.values():
+        if now() >= self._probe_at:
+            self._probe(list(listed.values()))
+
+    def _probe(self, members: list[Member]) -> None:
+        for member in members:
             gevent_threads.check()
             if not isinstance(Request(member, self._credentials).send("/healthz", None, SLOW_RESPONSE), Error):
                 self._discovered = [*self._discovered, member]
+
+        if not any(member.listed for member in self._configured + self._discovered):
+            self._probe_at = now() + PROBE_AGAIN_AFTER
