@@ -2,7 +2,10 @@ package node_test
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
+	"fmt"
+	"io"
 	"sync"
 	"testing"
 	"time"
@@ -16,6 +19,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/transport"
 )
 
 // blockingStore blocks its first read until the test releases it.
@@ -84,5 +88,50 @@ func TestClosedNodeFailsClientImmediately(t *testing.T) {
 	defer cancel()
 	if _, err := c.Acquire(ctx, "job"); !errors.Is(err, leases.ErrClosed) || ctx.Err() != nil {
 		t.Errorf("got %v, want %v at once", err, leases.ErrClosed)
+	}
+}
+
+func TestCloseDrainsTokenClientsWhileItServes(t *testing.T) {
+	t.Parallel()
+	const rule = `
+  - {subjects: ["k8s:job", "cert:standby"], names: ["*"], verbs: [acquire], max-percent: 100}`
+	s := startSecured(t, 1, rule)
+	n, creds, ctx := s.nodes[0], s.token("job", time.Hour), timeout(t)
+
+	conn := must(transport.Dial(transport.DialConfig{Addrs: []string{n.Address()}, TLS: creds}))
+	defer conn.Close()
+	session := must(conn.Open(ctx, leases.NewID(), "", nil))
+	must(session.Acquire(ctx, leases.AcquireRequest{Name: "grpc", Attempt: leases.NewID(), TTL: leases.DefaultTTL}))
+
+	web := must(tls.Dial("tcp", n.HTTPAddress(), creds.Client))
+	defer web.Close()
+	const body = `{"name": "http"}`
+	fmt.Fprintf(web, "POST /v1/acquire HTTP/1.1\r\nHost: n1\r\nAuthorization: Bearer %s\r\n"+
+		"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%s", must(creds.Token()), len(body), body)
+	must(web.Read(make([]byte, 1)))
+
+	if delay := n.CloseDelay(); delay != 0 {
+		t.Errorf("with two clients: got a delay of %v, want none", delay)
+	}
+
+	standby := s.cert("standby").Client
+	standby.NextProtos = []string{"h2"}
+	for n.CloseDelay() < 3*time.Second && ctx.Err() == nil {
+		idle := must(tls.Dial("tcp", n.Address(), standby))
+		defer idle.Close()
+
+		const prefaceAndSettings = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"
+		must(io.WriteString(idle, prefaceAndSettings))
+	}
+
+	var closing sync.WaitGroup
+	defer closing.Wait()
+	closing.Go(func() { stop(t, n) })
+
+	<-session.Done()
+	io.Copy(io.Discard, web)
+
+	if _, err := conn.Open(timeout(t), leases.NewID(), "", nil); err != nil {
+		t.Errorf("a client that returned during the drain got %v", err)
 	}
 }

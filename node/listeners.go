@@ -110,31 +110,44 @@ func (n gatedNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return n.gate.Dialed(conn), nil
 }
 
-// maxStopDelay covers the time in which clients replace a standby. It leaves time for the handover where
-// SIGKILL follows SIGTERM after 10 s.
-const maxStopDelay = 8 * time.Second
+const (
+	// maxDrainTime is enough for 2,000 clients. The stop timeouts in the directory deploy depend on it.
+	maxDrainTime = 20 * time.Second
+	// handoverTime is what a drain leaves for the rest of Close.
+	handoverTime = 8 * time.Second
+)
 
-func (ls *listeners) stopDelay() time.Duration {
+// drainTime returns how long a drain takes without a deadline. Plaintext connections are cheap to replace.
+func (ls *listeners) drainTime() time.Duration {
 	if ls.cfg.TLS == nil {
 		return 0
 	}
-	return min(ls.gate.ReconnectTime(), maxStopDelay)
+
+	return min(ls.gate.ReconnectTime(), maxDrainTime)
 }
 
-// delayStop keeps a node with many TLS clients serving for a moment. In a rolling restart, the previous member's
-// clients can then reconnect and renew before this one adds its own to the queues.
-func (ls *listeners) delayStop(ctx context.Context) {
-	delay := ls.stopDelay()
-	if delay == 0 {
+// drain disconnects many TLS clients gradually, while the node still serves.
+func (ls *listeners) drain(ctx context.Context) {
+	period := limitDrainTime(ctx, ls.drainTime())
+	if period <= 0 {
 		return
 	}
-	ls.log.Info("waiting before many clients are disconnected", "delay", delay)
-	ctx, cancel := await.Half(ctx)
-	defer cancel()
-	select {
-	case <-time.After(delay):
-	case <-ctx.Done():
+
+	ls.log.Info("draining clients", "clients", ls.gate.Clients.Here(), "duration", period.Round(time.Millisecond))
+	ls.gate.Clients.Drain(ctx, period)
+}
+
+// limitDrainTime shortens period so that ctx keeps handoverTime, or half of its time if that is less.
+func limitDrainTime(ctx context.Context, period time.Duration) time.Duration {
+	deadline, ok := ctx.Deadline()
+	if !ok {
+		return period
 	}
+
+	left := time.Until(deadline)
+	reserved := min(handoverTime, left/2)
+
+	return min(period, left-reserved)
 }
 
 // closeService must run first, because it needs a running node to withdraw abandoned acquires.

@@ -167,14 +167,17 @@ func (n *Node) Err() error { return n.fatalErr() }
 
 // Close hands over its domains and leadership if possible, and releases all resources. It returns no
 // later than the end of ctx, even if a disk write hangs. The node remains a cluster member. Close is
-// idempotent. It first keeps serving for CloseDelay, or for half of the time that ctx has left if that is less.
+// idempotent.
+//
+// Before it hands over leadership, a node with many clients disconnects them gradually, which takes CloseDelay.
+// It does so faster if necessary to keep 8 s of ctx's time, or half of that time if that is less.
 func (n *Node) Close(ctx context.Context) (err error) {
 	n.closed.Do(func() {
 		if n.Err() == nil {
 			half, cancel := await.Half(ctx)
 			_ = n.domains.Close(half) // each domain logs its own failure
 			cancel()
-			n.listeners.delayStop(ctx)
+			n.listeners.drain(ctx)
 		}
 		if g := n.local.raftGroup(); g != nil && n.Err() == nil {
 			half, cancel := await.Half(ctx)
@@ -187,9 +190,9 @@ func (n *Node) Close(ctx context.Context) (err error) {
 	return err
 }
 
-// CloseDelay returns how long Close would wait now, so that a rolling restart does not disconnect all clients
-// at once. It is 0 with up to 100 TLS connections, and at most 8 s. Add it to the timeout of Close.
-func (n *Node) CloseDelay() time.Duration { return n.listeners.stopDelay() }
+// CloseDelay returns how long Close would now take to drain the clients. It is 0 with up to 100 TLS
+// connections, and at most 20 s. Add it to the timeout of Close.
+func (n *Node) CloseDelay() time.Duration { return n.listeners.drainTime() }
 
 func (n *Node) abortStart(reason error) {
 	n.closed.Do(func() {

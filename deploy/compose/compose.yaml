@@ -39,7 +39,7 @@ x-coordd: &coordd
 # Members wait for init on their own. With depends_on, they could not restart while a store is down.
 x-member: &member
   <<: *coordd
-  stop_grace_period: 20s
+  stop_grace_period: 35s
   environment:
     <<: *environment
     COORDD_ADMIN_SOCKET: /var/lib/coordd/admin.sock

@@ -52,7 +52,7 @@ type ClientLimit struct {
 	OnRefusal func()
 
 	mu        sync.Mutex // guards the fields below and every clientState; acquired before the locks of the functions
-	here      int
+	here      map[*gatedConn]struct{}
 	byRule    RuleClients
 	fullUntil time.Time
 	full      Capacity // applies until fullUntil
@@ -145,14 +145,14 @@ func updateClient(local net.Addr, isNew bool, update func(*gatedConn)) error {
 	switch update(c); {
 	case c.client.counts() == counted:
 	case counted:
-		l.here--
+		delete(l.here, c)
 		key := ruleKey(rule)
 		if l.byRule[key]--; l.byRule[key] == 0 {
 			delete(l.byRule, key)
 		}
 	default:
 		c.admitted.Store(true)
-		l.here++
+		l.here[c] = struct{}{}
 		l.byRule[ruleKey(rule)]++
 	}
 	return nil
@@ -192,8 +192,8 @@ func (l *ClientLimit) ruleUse(rule *leases.Quota, c Capacity) leases.QuotaUse {
 
 // clusterUse returns the use of the limit, and the capacity that applies. It must be called with mu held.
 func (l *ClientLimit) clusterUse() (leases.QuotaUse, Capacity) {
-	c := l.Capacity(l.here)
-	used := l.here + c.Elsewhere
+	c := l.Capacity(len(l.here))
+	used := len(l.here) + c.Elsewhere
 	if c.Limit > 0 && used >= c.Limit {
 		l.fullUntil, l.full, l.fullUsed = time.Now().Add(fullPeriod), c, used
 	} else if time.Now().Before(l.fullUntil) {
@@ -209,7 +209,7 @@ func (l *ClientLimit) Here() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.clusterUse()
-	return l.here
+	return len(l.here)
 }
 
 // HereByRule returns a copy of the counts that make up Here.

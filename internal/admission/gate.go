@@ -62,6 +62,7 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 		pending:      map[*gatedConn]struct{}{},
 		certs:        map[*gatedConn]*x509.Certificate{},
 		Clients: ClientLimit{
+			here:      map[*gatedConn]struct{}{},
 			byRule:    RuleClients{},
 			Capacity:  func(int) Capacity { return Capacity{} },
 			OnRefusal: func() {},

@@ -121,6 +121,14 @@ const (
 	holderIdleTimeout = leases.MaxTTL / 3
 )
 
+// Draining (drain.go).
+const (
+	// drainCallTimeout limits the wait for a connection's calls, because a watch or an acquire may never end.
+	drainCallTimeout = time.Second
+	// drainPoll is enough to write a response.
+	drainPoll = 20 * time.Millisecond
+)
+
 // Sessions that open during a failover (open_queue.go).
 const (
 	// A member turns away one reconnecting client per redirectInterval, after a burst of 40. Each costs

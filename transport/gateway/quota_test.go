@@ -5,19 +5,24 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"io"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"runtime"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/coordd/coordd/internal/admission"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/transport/gateway"
 	"github.com/coordd/coordd/transport/server"
@@ -89,6 +94,51 @@ func TestHealthCheckFailsIfItGetsNoTurn(t *testing.T) {
 		w, r := httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, http.MethodGet, "/readyz", nil)
 		if s.ServeHTTP(w, r); w.Code != http.StatusServiceUnavailable {
 			t.Errorf("got %d %q, want 503", w.Code, w.Body)
+		}
+	})
+}
+
+// holderListener counts each connection of a Gate's listener as a client.
+type holderListener struct{ net.Listener }
+
+func (l holderListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+
+	admission.Authenticated(conn.LocalAddr(), admission.NewQuota(100))
+
+	return conn, admission.CountClient(conn.LocalAddr(), false)
+}
+
+func TestDrainLetsARequestFinish(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		network := memnet.New(1)
+		l, err := network.Host("n1").Listen(t.Context(), "n1:7421")
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		slowList := func(context.Context, *coorddv1.ListRequest) (*coorddv1.ListResponse, error) {
+			time.Sleep(500 * time.Millisecond)
+			return &coorddv1.ListResponse{}, nil
+		}
+		gate := admission.NewGate(16, nil, slog.New(slog.DiscardHandler))
+		s := serveOn(t, holderListener{gate.Listener(l)}, &cluster{list: slowList})
+		defer s.stop()
+		s.Start()
+
+		conn, _ := network.Host("client").Dial(t.Context(), "n1:7421")
+		defer conn.Close()
+		io.WriteString(conn, "GET /v1/leases HTTP/1.1\r\nHost: localhost\r\n\r\n")
+		synctest.Wait()
+
+		go gate.Clients.Drain(t.Context(), time.Minute)
+
+		got, after := readAll(t, conn)
+		if !strings.HasPrefix(got, "HTTP/1.1 200 ") || after >= time.Second {
+			t.Errorf("got %q and the connection's end after %v, want 200 within 1s", got, after)
 		}
 	})
 }

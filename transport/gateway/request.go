@@ -87,6 +87,15 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	control.SetReadDeadline(time.Time{}) // further reads only detect a disconnect
 	stop := context.AfterFunc(route.ctx, func() { cancel(server.ErrClosing) })
 	defer stop()
+
+	// A member that drains its clients waits for the calls that are counted.
+	end, err := admission.BeginCall(local, leases.OtherCall)
+	if err != nil {
+		reject(resp, http.StatusServiceUnavailable, err)
+		return
+	}
+	defer end()
+
 	route.dispatch(ctx, resp, r, body)
 }
 

@@ -32,6 +32,8 @@ spec:
       serviceAccountName: {{ quote .Values.serviceAccount }}
       {{- include "coordd.pod" . | nindent 6 }}
       {{- include "coordd.placement" .Values | nindent 6 }}
+      # A member with many clients takes up to 30 s to stop.
+      terminationGracePeriodSeconds: 35
       # DoNotSchedule would exclude every node without a zone label.
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
