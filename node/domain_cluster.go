@@ -103,9 +103,9 @@ func (c *domainCluster) Silent() (silent []domains.Member) {
 func (c *domainCluster) DomainTTL() time.Duration {
 	root, known := c.driver.root()
 	if !known {
-		return timing.DomainTTL(c.cfg.MaxDelegatedTTL, authority.DefaultLease)
+		return timing.DomainTTL(c.cfg.MaxDelegatedTTL, authority.DefaultLease, c.cfg.ElectionTimeout)
 	}
-	ttl := timing.DomainTTL(c.cfg.MaxDelegatedTTL, root.Params.Lease())
+	ttl := timing.DomainTTL(c.cfg.MaxDelegatedTTL, root.Params.Lease(), c.cfg.ElectionTimeout)
 	if root.Mode == authority.Fallback || !c.driver.arbiterUsable() { // the ceiling cannot rise
 		c.driver.view(func(m *authority.Machine, _ clock.Instant) { ttl = min(ttl, m.Ceiling()) })
 	}

@@ -23,7 +23,7 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-var domainTTL = timing.DomainTTL(leases.DefaultTTL, authority.DefaultLease)
+var domainTTL = timing.DomainTTL(leases.DefaultTTL, authority.DefaultLease, timing.DefaultElectionTimeout)
 
 // once runs a scenario with one seed.
 func once(t *testing.T, config Config, run func(*Cluster)) {
@@ -228,6 +228,79 @@ func TestDelegateKeepsGrantingThroughTakeoverAndFailback(t *testing.T) {
 			c.Violationf("got token %v, want one from epoch %d", h.Token(), c.Root().Epoch)
 		}
 	}})
+}
+
+// shortDomainBlock is the longest time for which a crashed follower blocks a domain with shortDelegatedLeases.
+const shortDomainBlock = 15 * time.Second
+
+// shortDelegatedLeases returns two sites with the lower --max-delegated-ttl that the guide suggests.
+func shortDelegatedLeases() Config {
+	config := TwoSites()
+	config.Configure = func(c *node.Config) { c.MaxDelegatedTTL = 5 * time.Second }
+	return config
+}
+
+func TestShortDelegatedLeasesFreeTheirDomainSooner(t *testing.T) {
+	once(t, shortDelegatedLeases(), func(c *Cluster) {
+		delegate := (c.Leader() + 1) % c.Size()
+		c.hold(c.Client("old", ClientConfig{Nodes: []int{delegate}}), "@jobs/42")
+		c.Crash(delegate)
+
+		_, err := c.Client("new", ClientConfig{}).Acquire(c.within(shortDomainBlock), "@jobs/42")
+		c.expect("an acquire after the crash", err, nil)
+	})
+}
+
+func TestShortDelegatedLeasesSurviveWithDistantStores(t *testing.T) {
+	large(t)
+	race.SkipSlow(t)
+
+	const near, far = 5 * time.Millisecond, 150 * time.Millisecond
+	config := shortDelegatedLeases()
+	config.SiteRoundTrip = 100 * time.Millisecond
+	config.Stores = []StoreConfig{{"a", near, far}, {"b", near, far}, {"c", far, far}}
+
+	for name, fault := range map[string]func(c *Cluster, delegate int){
+		"planned restart": func(c *Cluster, delegate int) {
+			c.Stop(delegate)
+			c.Restart(delegate)
+		},
+		"takeover": func(c *Cluster, delegate int) {
+			own := c.hold(c.embed("own", delegate, c.Node(delegate), new(directCounts)), "@jobs/own")
+
+			lost, _ := c.LeaderSite()
+			c.IsolateSite(lost)
+			c.Store(int(lost[0] - 'a')).Silence()
+			c.WaitMode(authority.Fallback)
+
+			time.Sleep(shortDomainBlock)
+			c.expect("the lease in the delegate's process", own.Err(), nil)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			explore(t, scenario{config: config, cost: 10, run: func(c *Cluster) {
+				_, site := c.LeaderSite()
+				delegate, neighbor := c.NodesAt(site)[0], c.NodesAt(site)[1]
+
+				jobs := []*Job{c.StartJob("@jobs/direct", ClientConfig{Site: site, Nodes: []int{delegate}})}
+				names := []string{"@jobs/1", "@jobs/2", "@jobs/3", "@jobs/4"}
+				balanced := ClientConfig{Site: site, Addrs: c.balancer(site, names...)}
+				for _, name := range names {
+					jobs = append(jobs, c.StartJob(name, balanced))
+				}
+				embedded := c.hold(c.embed("embedded", neighbor, c.Node(neighbor), new(directCounts)), "@jobs/embedded")
+				c.wantDelegate("@jobs", delegate)
+
+				time.Sleep(c.between(4*time.Second, 6*time.Second))
+				fault(c, delegate)
+				time.Sleep(shortDomainBlock)
+
+				c.CheckJobs(jobs...)
+				c.expect("the lease in another member's process", embedded.Err(), nil)
+				c.HealArbiter()
+			}})
+		})
+	}
 }
 
 func TestCrashedDelegateBlocksItsDomainForItsTTL(t *testing.T) {

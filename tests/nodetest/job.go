@@ -29,14 +29,14 @@ func (c *Cluster) StartJob(name string, cfg ClientConfig) *Job {
 		c.t.Fatalf("cannot start job: %v\n%s", err, c.Schedule())
 	}
 	j := &Job{Hold: h}
-	j.headroom.Store(int64(leases.DefaultTTL))
+	j.headroom.Store(int64(h.TTL()))
 	go j.supervise(k.Clock)
 	return j
 }
 
 func (j *Job) supervise(clock *faulty.Clock) {
 	const resolution = 10 * time.Millisecond
-	lead := timing.KillMargin(leases.DefaultTTL) + timing.KillAfter(leases.DefaultTTL)
+	lead := timing.KillMargin(j.TTL()) + timing.KillAfter(j.TTL())
 	for {
 		left := j.Deadline().Sub(clock.Now()) - lead
 		j.headroom.Store(int64(min(j.Headroom(), left)))
@@ -66,15 +66,15 @@ func (j *Job) Err() error {
 }
 
 // CheckJobs records a violation for each job that has ended or came within timing.Headroom of
-// SIGTERM. It returns the least headroom.
+// SIGTERM, or proportionally less with a delegated lease's shorter TTL. It returns the least headroom.
 func (c *Cluster) CheckJobs(jobs ...*Job) time.Duration {
 	least := leases.Forever
 	for _, j := range jobs {
+		want := j.TTL() / (leases.DefaultTTL / timing.Headroom)
 		if err := j.Err(); err != nil {
 			c.Violationf("%w", err)
-		} else if j.Headroom() < timing.Headroom {
-			c.Violationf("job %s was renewed %v before SIGTERM, want at least %v",
-				j.Name(), j.Headroom(), timing.Headroom)
+		} else if j.Headroom() < want {
+			c.Violationf("job %s was renewed %v before SIGTERM, want at least %v", j.Name(), j.Headroom(), want)
 		}
 		least = min(least, j.Headroom())
 	}

@@ -89,9 +89,15 @@ const DomainRenewInterval = time.Second
 
 // DomainTTL returns the TTL, in whole seconds, with which a delegate can grant and renew leases of
 // up to maxTTL throughout a takeover (D6). At the defaults it is below the default TTL ceiling.
-func DomainTTL(maxTTL, authorityLease time.Duration) time.Duration {
+//
+// A takeover after a failed election takes longer. Grants may then pause, but a job with maxTTL keeps running.
+func DomainTTL(maxTTL, authorityLease, electionTimeout time.Duration) time.Duration {
+	slowTakeover := Takeover(NewDurations(authorityLease, electionTimeout).ElectionWait)
+	jobOutage := MaxOutage(maxTTL, KillAfter(maxTTL))
+	outage := max(Takeover(authorityLease), slowTakeover-jobOutage)
+
 	ttl := maxTTL.Truncate(time.Second)
-	for ttl < leases.MaxTTL && leases.SubDrift(ttl) < maxTTL+DomainRenewInterval+Takeover(authorityLease) {
+	for ttl < leases.MaxTTL && leases.SubDrift(ttl) < maxTTL+DomainRenewInterval+outage {
 		ttl += time.Second
 	}
 	return ttl

@@ -20,12 +20,19 @@ func TestDefaultsSurviveTakeover(t *testing.T) {
 	}
 }
 
-func TestDefaultDomainTTLIsBelowCeiling(t *testing.T) {
-	if got := timing.DomainTTL(leases.DefaultTTL, authority.DefaultLease); got > authority.DefaultCeiling {
-		t.Errorf("got %v, want at most the default ceiling, %v", got, authority.DefaultCeiling)
-	}
-	if got := timing.DomainTTL(leases.MaxTTL, authority.DefaultLease); got != leases.MaxTTL {
-		t.Errorf("for the longest TTL: got %v, want %v", got, leases.MaxTTL)
+func TestDomainTTL(t *testing.T) {
+	for maxTTL, want := range map[time.Duration]time.Duration{
+		5 * time.Second:   13 * time.Second, // with 12 s, a takeover after a failed election could stop a job
+		leases.DefaultTTL: 27 * time.Second,
+		leases.MaxTTL:     leases.MaxTTL,
+	} {
+		got := timing.DomainTTL(maxTTL, authority.DefaultLease, timing.DefaultElectionTimeout)
+		if got != want {
+			t.Errorf("for leases of %v: got %v, want %v", maxTTL, got, want)
+		}
+		if maxTTL <= leases.DefaultTTL && got > authority.DefaultCeiling {
+			t.Errorf("for leases of %v: %v is above the default ceiling", maxTTL, got)
+		}
 	}
 }
 

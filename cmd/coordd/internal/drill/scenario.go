@@ -49,7 +49,7 @@ func (s scenario) localTimings(production bool) timings {
 		t.ttl, t.ceiling = cmp.Or(s.ttl, t.ttl), cmp.Or(s.ttl, t.ceiling)
 	}
 	if s.delegated {
-		t.domainTTL = timing.DomainTTL(t.ttl, t.lease)
+		t.domainTTL = timing.DomainTTL(t.ttl, t.lease, t.election)
 		t.ceiling = max(t.ceiling, t.domainTTL)
 	}
 	return t
