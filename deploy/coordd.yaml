@@ -64,6 +64,7 @@ ca: /etc/coordd/ca.pem
 #gossip-wan: false
 
 # Raft election timeout, from 100ms to 10s. Lease TTLs should be at least 8 times as long.
+# Below 1s, it also shortens the polling intervals and timeouts for the arbiter.
 #election-timeout: 1s
 
 # Initial epoch. If this cluster replaces another, set it higher than the old epoch so that tokens
