@@ -113,7 +113,7 @@ func (a *authorityDriver) nodeState() authority.NodeState {
 	a.fsm.View(func(t *table.Table) { f.Epoch, counter = t.Epoch(), t.Counter() })
 	f.Alive, f.HasLeader = a.dir.LiveNames(self.Name, root.Group)
 	if shards := a.shards.Load(); shards != nil {
-		f.UnrenewedLeases = shards.HasUnrenewed()
+		f.UnrenewedLeases = shards.HasUnrenewed(root.Params.MaxAwaitedTTL())
 	}
 	if g == nil {
 		return f

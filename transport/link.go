@@ -93,7 +93,7 @@ func newLink(
 		return admission.OnQueued(conn, func() { l.queuedAt.Store(new(time.Now())) }), nil
 	}
 	dial := func(ctx context.Context, _ string) (net.Conn, error) {
-		// gRPC would allow as long as retryDelay.
+		// gRPC extends a dial's timeout to its backoff, which may be minutes.
 		ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 		defer cancel()
 
@@ -154,7 +154,7 @@ func (c *Conn) newLink(addr string) (*link, error) {
 	// replaces a link that has failed.
 	retryDelay := backoffBase
 	if c.isAdvertised(addr) {
-		retryDelay = 2 * idleTimeout
+		retryDelay = 2 * idleTimeout // the link becomes idle first
 	}
 
 	l, err := newLink(addr, c.cfg.TLS, c.cfg.Network, idleTimeout, retryDelay, &c.ticket)

@@ -128,7 +128,7 @@ func (v view) verdict() *coorddv1.Verdict {
 		problems.add("in fallback mode, and failback is postponed: "+a.FailbackWait,
 			cmp.Or(a.FailbackNextStep, checkArbiter))
 	case a.GetHolderWaitMs() > 0:
-		problems.add("in fallback mode until each lease from before the takeover is renewed or has expired",
+		problems.add("in fallback mode until each lease from before the takeover is renewed or expires",
 			fmt.Sprintf("wait up to %ds for the automatic failback", (a.HolderWaitMs+999)/1000))
 	case a != nil && v.mode() == authority.Fallback:
 		problems.add("in fallback mode, so every lease depends on the arbiter", v.failbackStep())

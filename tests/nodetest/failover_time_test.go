@@ -147,7 +147,7 @@ func (c *Cluster) restartSite(site string) {
 
 func TestReturningSiteDoesNotDelayItsJob(t *testing.T) {
 	large(t)
-	for _, ttl := range []time.Duration{leases.DefaultTTL, 50 * time.Second} {
+	for _, ttl := range []time.Duration{leases.DefaultTTL, authority.DefaultCeiling} {
 		t.Run(fmt.Sprint(ttl), func(t *testing.T) {
 			explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
 				lost, other := c.crashWithHolder(ttl)
@@ -171,16 +171,32 @@ func TestReturningSiteDoesNotDelayItsJob(t *testing.T) {
 	}
 }
 
-func TestOperatorEndsTheWaitForHolders(t *testing.T) {
+// In fallback mode, an outage of the arbiter would end every lease.
+func TestLongLeaseDoesNotDelayTheFailback(t *testing.T) {
 	large(t)
 	explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
 		lost, _ := c.crashWithHolder(leases.MaxTTL)
+		c.WaitMode(authority.Fallback)
+
+		c.restartSite(lost)
+		time.Sleep(15 * time.Second)
+
+		if mode := c.Root().Mode; mode != authority.Raft {
+			c.Violationf("the cluster is still in %s mode", mode)
+		}
+	}})
+}
+
+func TestOperatorEndsTheWaitForHolders(t *testing.T) {
+	large(t)
+	explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
+		lost, _ := c.crashWithHolder(authority.DefaultCeiling)
 		c.WaitMode(authority.Fallback)
 		c.restartSite(lost)
 		time.Sleep(20 * time.Second)
 
 		for i := range c.Size() {
-			if text := fmt.Sprint(c.verdictAt(c.Addr(i))); !strings.Contains(text, "is renewed or has expired") {
+			if text := fmt.Sprint(c.verdictAt(c.Addr(i))); !strings.Contains(text, "is renewed or expires") {
 				c.Violationf("%s does not report the wait: %s", c.Host(i), text)
 			}
 		}

@@ -51,7 +51,9 @@ func (n *node) state() authority.NodeState {
 		}
 	}
 	f.Alive = s.names(alive)
-	f.UnrenewedLeases = slices.ContainsFunc(n.fallback.shards, func(k *shard) bool { return k.machine.HasUnrenewed() })
+	f.UnrenewedLeases = slices.ContainsFunc(n.fallback.shards, func(k *shard) bool {
+		return k.machine.HasUnrenewed(s.params.MaxAwaitedTTL())
+	})
 	v := n.server
 	if v == nil {
 		return f
@@ -60,7 +62,8 @@ func (n *node) state() authority.NodeState {
 		f.Self = authority.Member{Name: n.name, ServerID: fmt.Sprint(n.name, ".", v.id), Address: n.name}
 	}
 	f.Group, f.Epoch, f.Term = v.g.id, v.table.Epoch(), v.term
-	f.QuorumLost = len(v.last().config.voters) > 0 && !v.majority(func(w *server) bool { return alive&(1<<w.n.id) != 0 })
+	f.QuorumLost = len(v.last().config.voters) > 0 &&
+		!v.majority(func(w *server) bool { return alive&(1<<w.n.id) != 0 })
 	if !v.isLeader {
 		return f
 	}

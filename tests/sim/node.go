@@ -78,10 +78,17 @@ func (n *node) start() {
 	n.up = true
 	n.pausedUntil, n.parked = [classes]Time{}, [classes][]parked{}
 	n.machine = authority.New(authority.Config{
-		Name: n.name, Cluster: n.cluster, RebootstrapAfter: s.rebootstrapAfter, Rules: s.rules,
-		ElectionTimeout: cmp.Or(s.p.ElectionTimeout, s.lease/5),
-		Nonce:           func() [16]byte { return nonce(n.rng) },
-		ProofKey:        proof.Key{1, byte(n.id), byte(n.generation)}, // distinct, so only the root's key works everywhere
+		Name:             n.name,
+		Cluster:          n.cluster,
+		RebootstrapAfter: s.rebootstrapAfter,
+		Rules:            s.rules,
+		ElectionTimeout:  cmp.Or(s.p.ElectionTimeout, s.lease/5),
+		Nonce:            func() [16]byte { return nonce(n.rng) },
+		ProofKey: proof.Key{
+			1,
+			byte(n.id),
+			byte(n.generation),
+		}, // distinct, so only the root's key works everywhere
 	})
 	n.root, n.version, n.wake, n.driveScheduled, n.lessor, n.batched = authority.Root{}, 0, 0, false, nil,
 		[classes]Time{}

@@ -305,7 +305,7 @@ func takeoverQuorumLost(s *Sim) {
 
 // a is lost with its site, whose members return. The failback must not extend a's lease (V35).
 func failbackHolders(s *Sim) {
-	ttl := 4 * s.lease
+	ttl := s.params.MaxAwaitedTTL()
 	granted := s.retryAcquire(b, x, ttl)
 	granted.timeout = ttl + s.lease/2
 	granted.invariant = "live"

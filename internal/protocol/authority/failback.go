@@ -38,7 +38,9 @@ func (f FailbackState) limit(d time.Duration) time.Duration {
 // failed returns the state after a failed attempt.
 func (f FailbackState) failed(err error) FailbackState {
 	cause, next := errs.Split(err)
-	return FailbackState{Failures: f.Failures + 1, Cause: fmt.Sprintf("%.500s", cause), NextStep: next}
+	return FailbackState{
+		Requested: f.Requested, Failures: f.Failures + 1, Cause: fmt.Sprintf("%.500s", cause), NextStep: next,
+	}
 }
 
 // verification is a leader's latest Verify action.
@@ -133,13 +135,17 @@ func (m *Machine) failbackMustWait(now clock.Instant) bool {
 // to be renewed or to expire, or 0. An import would give the lease of a dead holder another TTL (V35).
 func (m *Machine) HolderWait(now clock.Instant) time.Duration {
 	root := &m.r.root
-	possible := root.followsTakeover() && root.GraceDone && m.node.HasLeader
-	if !m.on(rules.FailbackHolders) || !possible || !m.node.UnrenewedLeases || root.Failback.Requested {
+	if !m.on(rules.FailbackHolders) || !m.node.UnrenewedLeases || root.Failback.Requested {
 		return 0
 	}
 
-	// No TTL exceeds the grace period. The rest is for the write that expires the lease.
-	deadline := m.epochFrom.Add(root.Grace() + m.durations.CallTimeout)
+	readyToFailBack := root.GraceDone && m.node.HasLeader
+	if !root.followsTakeover() || !readyToFailBack {
+		return 0
+	}
+
+	// The call is the write that expires the lease.
+	deadline := m.epochFrom.Add(root.Params.MaxAwaitedTTL() + m.durations.CallTimeout)
 	return max(deadline.Sub(now), 0)
 }
 
@@ -295,8 +301,11 @@ func (m *Machine) finishImport(now clock.Instant) Action {
 // such a failure and during ForceRebootstrap, it also lets the next attempt take so long that leases may expire.
 func (m *Machine) RequestFailback() {
 	root := &m.r.root
+	if root.Mode != Fallback {
+		return
+	}
+
 	switch {
-	case root.Mode != Fallback:
 	case root.Failback.Cause != "":
 		m.wantRetry = &FailbackState{Requested: true, Failures: 1, Forced: m.forcedRebootstraps > 0}
 	case root.followsTakeover() && !root.Failback.Requested:

@@ -109,7 +109,7 @@ type NodeState struct {
 	ChangingVoters bool   // leader only: a voter change is waiting or in progress
 
 	// UnrenewedLeases is true in fallback mode while a shard may hold a lease that has been neither renewed nor
-	// expired since it was installed.
+	// expired since it was installed. Only TTLs of up to Params.MaxAwaitedTTL count.
 	UnrenewedLeases bool
 }
 

@@ -56,8 +56,8 @@ func (m *Machine) takeoverDelay() time.Duration {
 // AwaitsTakeover reports whether this node will take over from the leader unless the root register changes.
 func (m *Machine) AwaitsTakeover(now clock.Instant) bool {
 	missedWrite := m.r.root.Mode == Raft && m.unchangedTo.Sub(m.unchangedFrom) > m.durations.RootWriteInterval
-	imminent := m.leaderStalled(now) || missedWrite && m.quorumLost() && m.ArbiterReachable(now)
-	return imminent && m.mayTakeOver(now)
+	leaderLost := missedWrite && m.quorumLost() && m.ArbiterReachable(now)
+	return (leaderLost || m.leaderStalled(now)) && m.mayTakeOver(now)
 }
 
 // leaderUnstable reports whether a takeover is becoming due although an election has come since the last write.

@@ -145,9 +145,9 @@ func (r *Replicator) FindPrefix(prefix string) (found []*leases.Lease) {
 }
 
 // HasUnrenewed reports whether Shard.HasUnrenewed is true for any shard.
-func (r *Replicator) HasUnrenewed() (found bool) {
+func (r *Replicator) HasUnrenewed(maxTTL time.Duration) (found bool) {
 	for _, d := range r.drivers {
-		d.inspect(func() { found = d.shard.HasUnrenewed() })
+		d.inspect(func() { found = d.shard.HasUnrenewed(maxTTL) })
 		if found {
 			return true
 		}

@@ -2,6 +2,7 @@ package fallback
 
 import (
 	"slices"
+	"time"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
@@ -23,9 +24,10 @@ type observation struct {
 // setView replaces the cached view and returns events for the leases in the old one. t is the table
 // that this node wrote, or nil after a read.
 func (s *Shard) setView(now clock.Instant, view table.Shard, t *table.Table) []Event {
+	written := t != nil
 	known := make(map[string]observation, len(view.Leases))
 	for _, l := range view.Leases {
-		seen := observation{lease: l, first: now, remoteGrant: s.remoteGrant(l, now, t != nil)}
+		seen := observation{lease: l, first: now, remoteGrant: s.remoteGrant(l, now, written)}
 		if was, ok := s.known[l.Name]; ok && s.unchanged(was.lease, l) {
 			seen.first, seen.renewed = was.first, was.renewed
 		} else if ok {
@@ -108,12 +110,14 @@ func (s *Shard) expire(t *table.Table, now clock.Instant) {
 }
 
 // HasUnrenewed reports whether the shard may hold a lease that has been neither renewed nor expired since it was
-// installed. It uses the cache, which the polls refresh for as long as the result is true.
-func (s *Shard) HasUnrenewed() bool {
+// installed, and whose TTL is at most maxTTL. It uses the cache, which polls refresh while the result is true.
+func (s *Shard) HasUnrenewed(maxTTL time.Duration) bool {
 	if s.mayMissInstall() {
 		return true
 	}
-	return slices.ContainsFunc(s.view.Leases, func(l *leases.Lease) bool { return l.Stamp == installedStamp })
+	return slices.ContainsFunc(s.view.Leases, func(l *leases.Lease) bool {
+		return l.Stamp == installedStamp && l.TTL <= maxTTL
+	})
 }
 
 // mayMissInstall reports whether an install may have added leases since the cache was last confirmed.

@@ -27,7 +27,7 @@ func TestScenariosAreCompleteAndUnique(t *testing.T) {
 func TestTakeoverLimitFollowsTimings(t *testing.T) {
 	uneven := newTimings(time.Second, 10*time.Second, 30*time.Second, time.Minute)
 	uneven.unevenSites = true
-	for want, times := range map[string]timings{"5.2s": shortTimings, "8.6s": productionTimings, "74.7s": uneven} {
+	for want, times := range map[string]timings{"5.5s": productionTimings, "74.7s": uneven} {
 		if got := Summarize([]Result{{Scenario: "quorum-lost", times: times}}).Limit; got != want {
 			t.Errorf("got limit %q in the summary, want %q", got, want)
 		}

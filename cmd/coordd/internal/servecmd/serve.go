@@ -183,7 +183,7 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.IntVar(&c.MaxDomains, "max-domains", node.DefaultMaxDomains,
 		"maximum domains, such as @jobs, that this member takes; a memory limit lowers the default")
 	fs.DurationVar(&c.MaxDelegatedTTL, "max-delegated-ttl", leases.DefaultTTL,
-		"longest TTL in a domain, up to --max-ttl; a crash blocks the domain for 10s longer")
+		"longest TTL in a domain, up to --max-ttl; a crash blocks the domain for 7s longer")
 	fs.Var((*domainSites)(&c.DomainSites),
 		"domain-site", "pin a domain to a site; repeatable; use the same on all members")
 	cli.EndFlagSection(fs, "Delegation")
