@@ -39,7 +39,7 @@ func TestTakeoverLimitFollowsTimings(t *testing.T) {
 
 func TestTTLScalesWithTimeouts(t *testing.T) {
 	for want, times := range map[string]timings{
-		"(production defaults): election timeout 1s, authority lease 5s, TTL 20s, TTL ceiling 30s, " +
+		"(production defaults): election timeout 1s, authority lease 2s, TTL 20s, TTL ceiling 30s, " +
 			"rebootstrap after 30s": quorumLost.localTimings(true),
 		"(not the defaults): election timeout 300ms, authority lease 2s, TTL 8s, TTL ceiling 8s, " +
 			"rebootstrap after 3s": quorumLost.localTimings(false),
