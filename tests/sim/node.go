@@ -84,11 +84,9 @@ func (n *node) start() {
 		Rules:            s.rules,
 		ElectionTimeout:  cmp.Or(s.p.ElectionTimeout, s.lease/5),
 		Nonce:            func() [16]byte { return nonce(n.rng) },
-		ProofKey: proof.Key{
-			1,
-			byte(n.id),
-			byte(n.generation),
-		}, // distinct, so only the root's key works everywhere
+
+		// The keys are distinct, so only the root's key works everywhere.
+		ProofKey: proof.Key{1, byte(n.id), byte(n.generation)},
 	})
 	n.root, n.version, n.wake, n.driveScheduled, n.lessor, n.batched = authority.Root{}, 0, 0, false, nil,
 		[classes]Time{}
