@@ -75,7 +75,7 @@ func (p *probe) awaitGrant(ctx context.Context) error {
 	}
 }
 
-// measure calls event, and returns the longest time between two grants until they have resumed for good.
+// measure calls event, and returns the longest time between two grants until they are steady again.
 func (p *probe) measure(ctx context.Context, event func() error) (time.Duration, error) {
 	if err := p.awaitGrant(ctx); err != nil {
 		return 0, err
