@@ -5,7 +5,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"io"
 	"sync"
 	"testing"
 	"time"
@@ -94,7 +93,7 @@ func TestClosedNodeFailsClientImmediately(t *testing.T) {
 func TestCloseDrainsTokenClientsWhileItServes(t *testing.T) {
 	t.Parallel()
 	const rule = `
-  - {subjects: ["k8s:job", "cert:standby"], names: ["*"], verbs: [acquire], max-percent: 100}`
+  - {subjects: ["k8s:job"], names: ["*"], verbs: [acquire], max-percent: 100}`
 	s := startSecured(t, 1, rule)
 	n, creds, ctx := s.nodes[0], s.token("job", time.Hour), timeout(t)
 
@@ -114,22 +113,33 @@ func TestCloseDrainsTokenClientsWhileItServes(t *testing.T) {
 		t.Errorf("with two clients: got a delay of %v, want none", delay)
 	}
 
-	standby := s.cert("standby").Client
-	standby.NextProtos = []string{"h2"}
-	for n.CloseDelay() < 3*time.Second && ctx.Err() == nil {
-		idle := must(tls.Dial("tcp", n.Address(), standby))
-		defer idle.Close()
+	// The order of a drain is random, so the test continues when the first of these clients is disconnected.
+	drained := make(chan struct{})
+	reportDrained := sync.OnceFunc(func() { close(drained) })
 
-		const prefaceAndSettings = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"
-		must(io.WriteString(idle, prefaceAndSettings))
+	for i := 0; n.CloseDelay() < 3*time.Second; i++ {
+		if i == 99 && n.CloseDelay() == 0 {
+			t.Error("with 100 gRPC clients and one HTTP client: got no delay")
+		}
+
+		other := must(transport.Dial(transport.DialConfig{Addrs: []string{n.Address()}, TLS: creds}))
+		defer other.Close()
+
+		req := leases.AcquireRequest{Name: fmt.Sprint("other", i), Attempt: leases.NewID(), TTL: leases.DefaultTTL}
+		holder := must(other.Open(timeout(t), leases.NewID(), "", nil))
+		must(holder.Acquire(timeout(t), req))
+
+		go func() {
+			<-holder.Done()
+			reportDrained()
+		}()
 	}
 
 	var closing sync.WaitGroup
 	defer closing.Wait()
 	closing.Go(func() { stop(t, n) })
 
-	<-session.Done()
-	io.Copy(io.Discard, web)
+	<-drained
 
 	if _, err := conn.Open(timeout(t), leases.NewID(), "", nil); err != nil {
 		t.Errorf("a client that returned during the drain got %v", err)

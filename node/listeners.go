@@ -111,10 +111,10 @@ func (n gatedNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
 }
 
 const (
-	// maxDrainTime is enough for 2,000 clients. The stop timeouts in the directory deploy depend on it.
+	// maxDrainTime is enough for 2,000 clients. The stop timeouts of the unit and the chart depend on it.
 	maxDrainTime = 20 * time.Second
-	// handoverTime is what a drain leaves for the rest of Close.
-	handoverTime = 8 * time.Second
+	// handoverReserve is what a drain leaves for the rest of Close.
+	handoverReserve = 8 * time.Second
 )
 
 // drainTime returns how long a drain takes without a deadline. Plaintext connections are cheap to replace.
@@ -123,7 +123,7 @@ func (ls *listeners) drainTime() time.Duration {
 		return 0
 	}
 
-	return min(ls.gate.ReconnectTime(), maxDrainTime)
+	return min(ls.gate.Clients.DrainTime(), maxDrainTime)
 }
 
 // drain disconnects many TLS clients gradually, while the node still serves.
@@ -137,7 +137,7 @@ func (ls *listeners) drain(ctx context.Context) {
 	ls.gate.Clients.Drain(ctx, period)
 }
 
-// limitDrainTime shortens period so that ctx keeps handoverTime, or half of its time if that is less.
+// limitDrainTime shortens period so that ctx keeps handoverReserve, or half of its time if that is less.
 func limitDrainTime(ctx context.Context, period time.Duration) time.Duration {
 	deadline, ok := ctx.Deadline()
 	if !ok {
@@ -145,7 +145,7 @@ func limitDrainTime(ctx context.Context, period time.Duration) time.Duration {
 	}
 
 	left := time.Until(deadline)
-	reserved := min(handoverTime, left/2)
+	reserved := min(handoverReserve, left/2)
 
 	return min(period, left-reserved)
 }

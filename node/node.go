@@ -191,7 +191,7 @@ func (n *Node) Close(ctx context.Context) (err error) {
 }
 
 // CloseDelay returns how long Close would now take to drain the clients. It is 0 with up to 100 TLS
-// connections, and at most 20 s. Add it to the timeout of Close.
+// clients, and at most 20 s. Add it to the timeout of Close.
 func (n *Node) CloseDelay() time.Duration { return n.listeners.drainTime() }
 
 func (n *Node) abortStart(reason error) {

@@ -10,6 +10,12 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
+// DrainTime returns the period that Drain needs for the current clients. It is 0 if there are only a few.
+func (l *ClientLimit) DrainTime() time.Duration {
+	clients := max(l.Here()-freeReconnects, 0)
+	return time.Duration(clients) * drainInterval
+}
+
 // Drain closes the connections of the current clients at even intervals, so that they do not all reconnect
 // at once when the member stops. It returns after the given period, or when ctx ends.
 //

@@ -123,6 +123,9 @@ const (
 
 // Draining (drain.go).
 const (
+	// drainInterval is the time per client. It exceeds reconnectCost, because a planned stop is in no hurry, and
+	// handshakes that arrive faster than a slow host completes them starve the renewals.
+	drainInterval = 25 * time.Millisecond
 	// drainCallTimeout limits the wait for a connection's calls, because a watch or an acquire may never end.
 	drainCallTimeout = time.Second
 	// drainPoll is enough to write a response.
