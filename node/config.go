@@ -72,6 +72,10 @@ type Config struct {
 	// InMemory keeps all state in memory. The node forgets its vote when it stops, so it rejoins as
 	// a new incarnation.
 	InMemory bool
+	// Ephemeral says that the cluster's members come and go, like the replicas of a Deployment. Such a member
+	// leaves the cluster when it is closed, and is removed when it dies. Ephemeral implies InMemory and requires
+	// Arbiter. The first member records the setting in the arbiter, and all later ones must match it.
+	Ephemeral bool
 	// Listen is the TCP address for clients and members. Advertise is the address given to them
 	// (default: the listen address).
 	Listen, Advertise string
@@ -302,6 +306,7 @@ func (c *Config) validateDomains(reject func(field, value, want string)) {
 }
 
 func (c *Config) setDefaults() {
+	c.InMemory = c.InMemory || c.Ephemeral
 	c.RunRetention = cmp.Or(c.RunRetention, runs.DefaultRetention)
 	c.RebootstrapAfter = cmp.Or(c.RebootstrapAfter, DefaultRebootstrapAfter)
 	if c.AdminSocket == "" && c.DataDir != "" {

@@ -32,6 +32,9 @@ type env struct {
 	certificate atomic.Pointer[transport.CertificateStatus] // at the last poll, or nil
 	dataDirErr  atomic.Pointer[error]                       // likewise
 
+	stopping atomic.Bool // Close has been called
+	leaving  atomic.Bool // this ephemeral member has handed over its state, and waits for its removal
+
 	ctx    context.Context // ends when the node stops
 	cancel context.CancelCauseFunc
 	loops  sync.WaitGroup

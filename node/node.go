@@ -173,6 +173,8 @@ func (n *Node) Err() error { return n.fatalErr() }
 // It does so faster if necessary to keep 8 s of ctx's time, or half of that time if that is less.
 func (n *Node) Close(ctx context.Context) (err error) {
 	n.closed.Do(func() {
+		n.stopping.Store(true)
+
 		if n.Err() == nil {
 			half, cancel := await.Half(ctx)
 			_ = n.domains.Close(half) // each domain logs its own failure

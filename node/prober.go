@@ -314,5 +314,6 @@ func (pr *prober) nodeInfo() *peerv1.Node {
 		StartCount: self.StartCount,
 		Gossip:     pr.syncer.GossipAddress(), ProcessId: pr.processID,
 		Release: pr.build.Release, MaxLevel: pr.build.MaxLevel, AcceptedLevel: self.AcceptedLevel, Level: self.Level,
+		Stopping: pr.stopping.Load(), Leaving: pr.leaving.Load(),
 	}
 }

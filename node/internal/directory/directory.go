@@ -51,6 +51,7 @@ type Peer struct {
 	StartCount                     uint64
 	LastContact                    clock.Instant    // last direct contact, or 0
 	ProbeFailed                    bool             // a probe has failed since LastContact
+	Stopping, Leaving              bool             // see peerv1.Node
 	RoundTrip                      time.Duration    // 0 until measured
 	SlowProbes                     int              // consecutive slow round trips
 	Release                        string           // empty until the first contact
@@ -122,6 +123,8 @@ func (d *Directory) RecordContact(n *peerv1.Node, change func(*Peer)) {
 			n.GetSite(), true, n.GetStartCount()
 		e.Gossip, e.Release = n.GetGossip(), n.GetRelease()
 		e.MaxLevel, e.AcceptedLevel, e.Level = n.GetMaxLevel(), n.GetAcceptedLevel(), n.GetLevel()
+		e.Stopping = n.GetStopping()
+		e.Leaving = n.GetLeaving()
 	}
 	e.LastContact = d.cfg.Clock.Now()
 	e.ProbeFailed = false

@@ -5136,6 +5136,8 @@ type Authority struct {
 	ArbiterId          string                 `protobuf:"bytes,45,opt,name=arbiter_id,json=arbiterId,proto3" json:"arbiter_id,omitempty"`                        // empty until a store has responded
 	AnyArbiterId       bool                   `protobuf:"varint,20,opt,name=any_arbiter_id,json=anyArbiterId,proto3" json:"any_arbiter_id,omitempty"`            // this node was started with --arbiter-id any
 	HolderWaitMs       uint32                 `protobuf:"varint,46,opt,name=holder_wait_ms,json=holderWaitMs,proto3" json:"holder_wait_ms,omitempty"`            // how much longer the failback may wait for leases to be renewed or expire
+	Ephemeral          bool                   `protobuf:"varint,47,opt,name=ephemeral,proto3" json:"ephemeral,omitempty"`                                        // members join and leave without an operator
+	CandidatesDead     bool                   `protobuf:"varint,48,opt,name=candidates_dead,json=candidatesDead,proto3" json:"candidates_dead,omitempty"`        // no takeover candidate responds or is alive at the arbiter
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -5357,6 +5359,20 @@ func (x *Authority) GetHolderWaitMs() uint32 {
 		return x.HolderWaitMs
 	}
 	return 0
+}
+
+func (x *Authority) GetEphemeral() bool {
+	if x != nil {
+		return x.Ephemeral
+	}
+	return false
+}
+
+func (x *Authority) GetCandidatesDead() bool {
+	if x != nil {
+		return x.CandidatesDead
+	}
+	return false
 }
 
 // ArbiterHealth describes the arbiter, or one of its stores.
@@ -6387,7 +6403,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"topicBytes\x12*\n" +
 	"\x0egossip_members\x18\v \x01(\rH\x00R\rgossipMembers\x88\x01\x01B\x11\n" +
-	"\x0f_gossip_members\"\xd0\a\n" +
+	"\x0f_gossip_members\"\x97\b\n" +
 	"\tAuthority\x12\x12\n" +
 	"\x04mode\x18\x01 \x01(\tR\x04mode\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x1d\n" +
@@ -6421,7 +6437,9 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\n" +
 	"arbiter_id\x18- \x01(\tR\tarbiterId\x12$\n" +
 	"\x0eany_arbiter_id\x18\x14 \x01(\bR\fanyArbiterId\x12$\n" +
-	"\x0eholder_wait_ms\x18. \x01(\rR\fholderWaitMs\"\xac\x02\n" +
+	"\x0eholder_wait_ms\x18. \x01(\rR\fholderWaitMs\x12\x1c\n" +
+	"\tephemeral\x18/ \x01(\bR\tephemeral\x12'\n" +
+	"\x0fcandidates_dead\x180 \x01(\bR\x0ecandidatesDead\"\xac\x02\n" +
 	"\rArbiterHealth\x12\x14\n" +
 	"\x05store\x18\x01 \x01(\tR\x05store\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\"\n" +

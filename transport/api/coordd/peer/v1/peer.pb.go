@@ -1370,6 +1370,8 @@ type Node struct {
 	MaxLevel      uint32                 `protobuf:"varint,10,opt,name=max_level,json=maxLevel,proto3" json:"max_level,omitempty"`                // the highest feature level that its release supports
 	AcceptedLevel uint32                 `protobuf:"varint,11,opt,name=accepted_level,json=acceptedLevel,proto3" json:"accepted_level,omitempty"` // it refuses to start with a release that lacks this level
 	Level         uint32                 `protobuf:"varint,12,opt,name=level,proto3" json:"level,omitempty"`                                      // the level that it uses; 0 without a cluster
+	Stopping      bool                   `protobuf:"varint,13,opt,name=stopping,proto3" json:"stopping,omitempty"`                                // it is handing over its work, so it should get no more
+	Leaving       bool                   `protobuf:"varint,14,opt,name=leaving,proto3" json:"leaving,omitempty"`                                  // it is ephemeral, has handed over its state, and asks the leader to remove it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1486,6 +1488,20 @@ func (x *Node) GetLevel() uint32 {
 		return x.Level
 	}
 	return 0
+}
+
+func (x *Node) GetStopping() bool {
+	if x != nil {
+		return x.Stopping
+	}
+	return false
+}
+
+func (x *Node) GetLeaving() bool {
+	if x != nil {
+		return x.Leaving
+	}
+	return false
 }
 
 type HelloRequest struct {
@@ -2298,7 +2314,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\bhandover\x18\x04 \x01(\v2!.coordd.admin.v1.HandoverResponseR\bhandover\x124\n" +
 	"\x05adopt\x18\x05 \x01(\v2\x1e.coordd.admin.v1.AdoptResponseR\x05adopt\x12D\n" +
 	"\vraise_epoch\x18\x06 \x01(\v2#.coordd.admin.v1.RaiseEpochResponseR\n" +
-	"raiseEpoch\"\xd0\x02\n" +
+	"raiseEpoch\"\x86\x03\n" +
 	"\x04Node\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -2315,7 +2331,9 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\tmax_level\x18\n" +
 	" \x01(\rR\bmaxLevel\x12%\n" +
 	"\x0eaccepted_level\x18\v \x01(\rR\racceptedLevel\x12\x14\n" +
-	"\x05level\x18\f \x01(\rR\x05level\"v\n" +
+	"\x05level\x18\f \x01(\rR\x05level\x12\x1a\n" +
+	"\bstopping\x18\r \x01(\bR\bstopping\x12\x18\n" +
+	"\aleaving\x18\x0e \x01(\bR\aleaving\"v\n" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
