@@ -95,6 +95,10 @@ ca: /etc/coordd/ca.pem
 # Keep the log in memory. This needs an arbiter and no data-dir.
 #memory: false
 
+# Members come and go, like the replicas of a Deployment. This needs an arbiter, and excludes data-dir,
+# join and bootstrap. Set it on all members.
+#ephemeral: false
+
 # Socket for admin commands. The default is admin.sock in data-dir.
 #admin-socket: /run/coordd/admin.sock
 

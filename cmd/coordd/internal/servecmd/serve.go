@@ -143,6 +143,8 @@ func (o *serveOptions) register(fs *pflag.FlagSet) {
 	fs.StringVar(&c.DataDir,
 		"data-dir", "", "`directory` for the log, checkpoints and topics (required without an arbiter)")
 	fs.BoolVar(&c.InMemory, "memory", false, "keep the log in memory (default with an arbiter and no --data-dir)")
+	fs.BoolVar(&c.Ephemeral, "ephemeral", false,
+		"members come and go, like replicas of a Deployment; needs an arbiter; set it on all members")
 	o.log.register(fs)
 	cli.EndFlagSection(fs, "Member")
 
