@@ -236,7 +236,7 @@ func (p *parts) newSyncer(e *env) *statesync.Syncer {
 	cfg := statesync.Config{
 		Name: c.Name, Site: c.Site, ElectionTimeout: c.ElectionTimeout, TLS: c.TLS, Network: c.Network,
 		CheckpointLimits: c.Checkpoints, TopicLimits: c.Topics, JournalLimits: journalLimits(c.Journal),
-		MaxTopics: c.MaxTopics, MaxTopicBytes: c.MaxTopicBytes,
+		MaxTopics: c.MaxTopics, MaxTopicBytes: c.MaxTopicBytes, Ephemeral: c.Ephemeral,
 		Membership: p.syncMembers, Tokens: p.tokens, Journal: p.journal,
 		Fail: p.local.fail, Clock: e.clock, Log: e.log,
 	}

@@ -228,15 +228,20 @@ func (r *Replica) finishWrite(c *pendingWrite, err error) {
 
 // drainState tracks a call to Drain.
 type drainState struct {
-	seq   uint64
-	sites map[string]bool // sites that have caught up to seq
-	done  func()
+	seq      uint64
+	sites    map[string]bool // sites that have caught up to seq
+	peers    map[string]bool // likewise, by ID
+	required func(id string) bool
+	done     func()
 }
 
-// Drain prepares for shutdown. It calls done once a peer at every site has all current state. It
-// does not wait for later writes.
-func (r *Replica) Drain(done func()) {
-	r.drain = &drainState{seq: r.tracker.seq, sites: map[string]bool{}, done: done}
+// Drain prepares for shutdown. It calls done once all current state is at a peer at every site, and
+// at every peer for which required returns true. It asks required again on each Tick. It does not
+// wait for later writes.
+func (r *Replica) Drain(required func(id string) bool, done func()) {
+	r.drain = &drainState{
+		seq: r.tracker.seq, sites: map[string]bool{}, peers: map[string]bool{}, required: required, done: done,
+	}
 	r.checkDrained()
 }
 
@@ -244,6 +249,7 @@ func (r *Replica) Drain(done func()) {
 func (r *Replica) recordDrain(p *peer, began uint64) {
 	if r.drain != nil && began >= r.drain.seq {
 		r.drain.sites[p.Site] = true
+		r.drain.peers[p.ID] = true
 	}
 }
 
@@ -251,8 +257,9 @@ func (r *Replica) checkDrained() {
 	if r.drain == nil {
 		return
 	}
-	for site, members := range r.sites() {
-		if len(members) > 0 && !r.drain.sites[site] {
+	for _, p := range r.sortedPeers {
+		awaited := !r.drain.peers[p.ID] && r.drain.required(p.ID)
+		if awaited || !r.drain.sites[p.Site] {
 			return
 		}
 	}

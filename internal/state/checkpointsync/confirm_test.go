@@ -255,7 +255,7 @@ func TestRollingRestartLosesNoWrites(t *testing.T) {
 			id := len(s.ops[keyOf(1)])
 			s.put(p, keyOf(1), false, peers.Local, func(peers.Receipt, error) {})
 			drained := false
-			p.Drain(func() { drained = true })
+			p.Drain(func(string) bool { return false }, func() { drained = true })
 			s.until("drain", func() bool { return drained })
 			s.stop(p)
 			s.confirmed[keyOf(1)] = append(s.confirmed[keyOf(1)], id)

@@ -227,6 +227,7 @@ func (r *Replica) Tick(now clock.Instant) {
 		r.nextCompaction = r.now.Add(r.cfg.Interval)
 		r.compact() // the lease table may have caught up
 	}
+	r.checkDrained()
 }
 
 func (r *Replica) due(p *peer) bool {

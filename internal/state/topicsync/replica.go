@@ -52,7 +52,7 @@ type Replica struct {
 	lastQueryID uint64
 	lastDigests clock.Instant
 	dirty       map[string]bool // topics that advance must recheck
-	onDrained   func()
+	drain       *drainState
 	rules       rules.Set
 }
 
@@ -162,6 +162,7 @@ func (r *Replica) Tick(now clock.Instant) {
 			r.queueChanged(p)
 		}
 	}
+	r.queryUndrained()
 	r.advance()
 }
 

@@ -431,7 +431,7 @@ func TestDrainWaitsForOtherSite(t *testing.T) {
 	a.mustPublish("t", "x", none)
 	w.deliverAll()
 	drained := false
-	a.Drain(func() { drained = true })
+	a.Drain(func(string) bool { return false }, func() { drained = true })
 	w.deliverAll()
 	want(t, "drained during the partition", drained, false)
 	w.heal(eastern)
@@ -449,10 +449,33 @@ func TestDrainIncludesReplicatedMessages(t *testing.T) {
 	w.crash(w.nodes[0])
 	w.heal(eastern)
 	drained := false
-	w.nodes[1].Drain(func() { drained = true })
+	w.nodes[1].Drain(func(string) bool { return false }, func() { drained = true })
 	w.deliverAll()
 	w.check(t)
 	want(t, "drained", drained, true)
+}
+
+func TestDrainWaitsForRequiredPeerButNotForLaterMessages(t *testing.T) {
+	w := newCluster(1, rules.Set{}, testLimits, "east", "east", "east")
+	a, b, c := w.nodes[0], w.nodes[1], w.nodes[2]
+	isolated := func(n *node) bool { return n == c }
+	w.partition(isolated)
+	a.mustPublish("t", "x", none)
+
+	drained := false
+	a.Drain(func(id string) bool { return id == c.ID }, func() { drained = true })
+	w.deliverAll()
+	want(t, "drained without the required peer", drained, false)
+
+	w.heal(isolated)
+	for i := 0; i < 100 && !drained; i++ {
+		a.mustPublish("t", "later", none)
+		w.deliver(c, a)
+		w.deliver(a, c)
+		w.deliver(a, b)
+	}
+	want(t, "drained", drained, true)
+	w.check(t)
 }
 
 func TestSyncedRequiresAllRemotePeers(t *testing.T) {

@@ -22,6 +22,7 @@ import (
 // Config configures a Syncer. Only TLS and Gossip may be nil.
 type Config struct {
 	Name, Site      string
+	Ephemeral       bool // members never return after they stop
 	ElectionTimeout time.Duration
 	TLS             *transport.TLS
 	Network         transport.Network

@@ -128,6 +128,7 @@ func (l *linkSet) drop(p *remote, reason error) {
 		return
 	}
 	p.link.stream.Close(reason)
+	p.downSince = l.cfg.clock.Now()
 	p.link = nil
 	for _, c := range l.channels {
 		l.cfg.replicas[c].Disconnected(p.id)

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -89,6 +90,8 @@ type remote struct {
 	cancel context.CancelCauseFunc
 	link   *link         // the current stream, or nil; guarded by linkSet.mu
 	totals server.Totals // from its latest stream; guarded by linkSet.mu
+
+	downSince clock.Instant // when it was added or its last stream ended; guarded by linkSet.mu
 }
 
 func newLinkSet(ctx context.Context, cfg linkConfig) *linkSet {
@@ -170,7 +173,7 @@ func notMember(id string) error {
 
 // add must be called with mu held.
 func (l *linkSet) add(id string) {
-	p := &remote{id: id}
+	p := &remote{id: id, downSince: l.cfg.clock.Now()}
 	p.ctx, p.cancel = context.WithCancelCause(l.ctx)
 	l.remotes[id] = p
 	if l.self < id {
@@ -215,6 +218,15 @@ func (l *linkSet) connected() []string {
 	}
 	slices.Sort(ids)
 	return ids
+}
+
+// downFor returns how long a member has had no stream, or 0 if none was attempted. The caller must hold mu.
+func (l *linkSet) downFor(id string) time.Duration {
+	p := l.remotes[id]
+	if p == nil || p.link != nil {
+		return 0
+	}
+	return l.cfg.clock.Now().Sub(p.downSince)
 }
 
 // lowestTotals returns the limits that suit every member, since each must store all accepted writes.

@@ -54,6 +54,8 @@ const (
 	drainTimeout = 5 * time.Second
 	// isolatedDrainTimeout applies instead if no peer is connected.
 	isolatedDrainTimeout = 500 * time.Millisecond
+	// reconnectTimeout is how long a peer may lack a stream before an ephemeral member drains without it.
+	reconnectTimeout = 2 * time.Second
 )
 
 // New returns a Syncer that stops when ctx ends. Call Restore, if there is a file, and then Run.
@@ -218,19 +220,25 @@ const UnknownSite = "?"
 
 // Drain replicates data that only this node may have. Call it before shutdown.
 func (s *Syncer) Drain(ctx context.Context) {
+	isolatedTimeout := isolatedDrainTimeout
+	if s.cfg.Ephemeral {
+		s.Refresh() // its replacement may have just joined
+		isolatedTimeout = reconnectTimeout
+	}
+
 	done := make(chan struct{}, 2)
 	s.leaving.Store(true)
 	now := s.cfg.Clock.Now()
 	s.links.update(func() {
-		s.checkpoints.Drain(func() { done <- struct{}{} })
+		s.checkpoints.Drain(s.mustDrainTo, func() { done <- struct{}{} })
 		s.checkpoints.Tick(now)
-		s.topics.Drain(func() { done <- struct{}{} })
+		s.topics.Drain(s.mustDrainTo, func() { done <- struct{}{} })
 		s.topics.Tick(now)
 	})
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer clock.AfterFunc(s.cfg.Clock, now.Add(drainTimeout), cancel).Stop()
-	defer clock.AfterFunc(s.cfg.Clock, now.Add(isolatedDrainTimeout), func() {
+	defer clock.AfterFunc(s.cfg.Clock, now.Add(isolatedTimeout), func() {
 		if len(s.links.connected()) == 0 {
 			cancel()
 		}
@@ -243,6 +251,12 @@ func (s *Syncer) Drain(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// mustDrainTo reports whether Drain waits for a peer even if another one at its site has the data. An
+// ephemeral member cannot know which peers will stay. The caller must hold linkSet.mu.
+func (s *Syncer) mustDrainTo(id string) bool {
+	return s.cfg.Ephemeral && s.links.downFor(id) < reconnectTimeout
 }
 
 // missing returns the members that this node must still sync with, and whether it is synced. A node
