@@ -134,7 +134,7 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		// Most clients replace their standby during each pause.
 		"go/slow restart":                 {plain, restartInTurn(0, 20*time.Second), []int{500}},
 		"balancer/site killed":            {balanced, killSite, []int{500, 2000}},
-		"balancer/rolling restart":        {balanced, restartInTurn(1, 0), []int{1000}},
+		"balancer/rolling restart":        {balanced, restartInTurn(1, 0), []int{2000}},
 		"per site/site killed":            {perSite, killSite, []int{2000}},
 		"per site/rolling restart":        {perSite, restartInTurn(1, 0), []int{2000}},
 		"per member/site killed":          {perMember, killSite, []int{2000}},
@@ -142,7 +142,7 @@ func TestManyClientsKeepLeases(t *testing.T) {
 		"aliases/site killed":             {aliased, killSite, []int{2000}},
 		"aliases/rolling restart":         {aliased, restartInTurn(1, 0), []int{2000}},
 		"python balancer/site killed":     {pythonClients{balancers: 1}.start, killSite, []int{500, 1000}},
-		"python balancer/rolling restart": {pythonClients{balancers: 1}.start, restartInTurn(1, 0), []int{500}},
+		"python balancer/rolling restart": {pythonClients{balancers: 1}.start, restartInTurn(1, 0), []int{1000}},
 		"python per site/site killed":     {pythonClients{balancers: 2}.start, killSite, []int{1000}},
 		"go/site frozen":                  {plain, freezeSite, []int{2000}},
 		"balancer/site frozen":            {balanced, freezeSite, []int{2000}},
