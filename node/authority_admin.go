@@ -80,13 +80,7 @@ func (ad *authorityAdmin) handover(ctx context.Context, before authority.Root, t
 		if err := ad.checkHandover(ctx, before); err != nil {
 			return AuthorityChange{}, err
 		}
-		result := make(chan error, 1)
-		a.update(func(m *authority.Machine, now clock.Instant) { m.Handover(now, func(err error) { result <- err }) })
-		err := a.waitUntil(ctx, func(*authority.Machine, clock.Instant) bool { return len(result) > 0 })
-		if err != nil {
-			return AuthorityChange{}, await.Unknown(ctx)
-		}
-		if err := <-result; err != nil {
+		if err := ad.switchToFallback(ctx); err != nil {
 			return AuthorityChange{}, err
 		}
 	case string(authority.Raft):
@@ -124,6 +118,21 @@ func (ad *authorityAdmin) handover(ctx context.Context, before authority.Root, t
 	}
 	root, _ := a.root()
 	return AuthorityChange{Epoch: root.Epoch}, nil
+}
+
+// switchToFallback performs a planned handover. This node must be the leader.
+func (ad *authorityAdmin) switchToFallback(ctx context.Context) error {
+	result := make(chan error, 1)
+	ad.driver.update(func(m *authority.Machine, now clock.Instant) {
+		m.Handover(now, func(err error) { result <- err })
+	})
+
+	select {
+	case err := <-result:
+		return err
+	case <-ctx.Done():
+		return await.Unknown(ctx)
+	}
 }
 
 // pin prevents the automatic failback of a cluster that is in fallback mode.

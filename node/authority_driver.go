@@ -99,6 +99,7 @@ func (a *authorityDriver) newMachine() *authority.Machine {
 		Name: a.cfg.Name, Cluster: a.local.identity().Cluster, RebootstrapAfter: a.cfg.RebootstrapAfter,
 		Rules: a.cfg.hooks.Rules, Build: a.build, IDPrefix: a.local.identity().IDPrefix(),
 		ElectionTimeout: a.cfg.ElectionTimeout,
+		Ephemeral:       a.cfg.Ephemeral,
 		Nonce:           func() [16]byte { return arbiter.NewNonce() },
 		ProofKey:        cmp.Or(a.local.identity().ProofKey, proof.NewKey()),
 	})
@@ -120,6 +121,7 @@ func (a *authorityDriver) run() {
 		a.broadcast()
 		a.mu.Unlock()
 		a.report()
+		a.hintMembers()
 		for _, action := range todo {
 			a.loops.Go(func() {
 				a.execute(action)
@@ -214,7 +216,7 @@ func (a *authorityDriver) report() {
 	err := a.err()
 	root, known := a.root()
 	switch {
-	case errors.Is(err, ErrFeatureLevel), errors.Is(err, ErrRemoved):
+	case errors.Is(err, ErrFeatureLevel), errors.Is(err, ErrRemoved), errors.Is(err, authority.ErrMemberKind):
 		a.local.fail(err)
 		return
 	case err != nil:
@@ -248,6 +250,20 @@ func (a *authorityDriver) report() {
 		return
 	}
 	a.log.Info(line, "group", root.Group, "grace_done", root.GraceDone)
+}
+
+// hintMembers adds the ephemeral members in the root register to the directory.
+func (a *authorityDriver) hintMembers() {
+	if !a.cfg.Ephemeral {
+		return
+	}
+
+	root, _ := a.root()
+	for _, m := range root.Members {
+		if m.Name != a.cfg.Name {
+			a.dir.Hint(identity.Member{ServerID: m.ServerID, Address: m.Address, Site: m.Site, SiteKnown: true})
+		}
+	}
 }
 
 // countTransitions adds new authority transitions to the metrics.
@@ -287,6 +303,9 @@ func (a *authorityDriver) execute(action authority.Action) {
 		a.groupChanged(action, a.joiner.rebootstrap(action.Cluster, action.Group, true))
 	case authority.JoinGroup:
 		a.groupChanged(action, a.joiner.rebootstrap(action.Cluster, action.Group, false))
+	case authority.Rejoin:
+		a.log.Warn("this member was removed while it was unreachable; joining again")
+		a.groupChanged(action, a.joiner.enterGroup(action.Cluster, action.Group, false))
 	default:
 		a.done(action, a.executeAsLeader(action))
 	}

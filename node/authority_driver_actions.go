@@ -33,7 +33,7 @@ func (a *authorityDriver) writeHeartbeat(action authority.WriteHeartbeat) {
 	ctx, cancel := a.callContext()
 	defer cancel()
 	sent := a.clock.Now()
-	err := a.store.CompareAndSwap(ctx, authority.HeartbeatKey(a.cfg.Name), action.From, action.Write)
+	err := a.store.CompareAndSwap(ctx, action.Key, action.From, action.Write)
 	a.metrics.observeArbiterCall("swap", sent, err)
 	if errors.Is(err, arbiter.ErrUnknown) {
 		err = a.resolveHeartbeat(action, err)
@@ -46,7 +46,7 @@ func (a *authorityDriver) writeHeartbeat(action authority.WriteHeartbeat) {
 func (a *authorityDriver) resolveHeartbeat(action authority.WriteHeartbeat, unknown error) error {
 	ctx, cancel := a.callContext()
 	defer cancel()
-	switch reg, err := a.store.Load(ctx, authority.HeartbeatKey(a.cfg.Name)); {
+	switch reg, err := a.store.Load(ctx, action.Key); {
 	case err != nil || reg.Nonce == action.Write.Nonce:
 		return err
 	case reg.Version != action.From:
@@ -59,7 +59,7 @@ func (a *authorityDriver) loadHeartbeat(action authority.LoadHeartbeat) {
 	ctx, cancel := a.callContext()
 	defer cancel()
 	sent := a.clock.Now()
-	reg, err := a.store.Load(ctx, authority.HeartbeatKey(action.Member))
+	reg, err := a.store.Load(ctx, action.Key)
 	a.metrics.observeArbiterCall("load", sent, err)
 	a.update(func(m *authority.Machine, now clock.Instant) { m.HeartbeatLoaded(now, action, reg.Version, err) })
 }

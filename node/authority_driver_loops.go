@@ -98,7 +98,8 @@ func (a *authorityDriver) discoverCluster() (bool, error) {
 func (a *authorityDriver) probe() {
 	ctx, cancel := a.callContext()
 	defer cancel()
-	key := "scratch/" + a.cfg.Name
+	root, _ := a.root()
+	key := "scratch/" + root.RegisterName(a.cfg.Name)
 	reg, err := a.store.Load(ctx, key)
 	if err == nil {
 		ctx, cancel := a.callContext() // or an arbiter that needs over half of the limit would count as failing

@@ -30,12 +30,8 @@ import (
 // formerMember looks up a member of a previous Raft group in the root register.
 func (a *authorityDriver) formerMember(name string) (string, bool) {
 	root, _ := a.root()
-	for _, m := range root.Members {
-		if m.Name == name {
-			return m.ServerID, true
-		}
-	}
-	return "", false
+	m, listed := root.Member(name)
+	return m.ServerID, listed
 }
 
 // mayVote reports whether a member is a takeover candidate, which it must be before it votes (W6).
@@ -162,14 +158,14 @@ func (a *authorityDriver) quorumLost(servers []raft.Server) bool {
 func (a *authorityDriver) rootMembers(g *group, root authority.Root) (members []authority.Member, removed []string) {
 	members = []authority.Member{a.local.asMember()}
 	for _, s := range g.Servers() {
-		if e, ok := a.dir.Get(string(s.ID)); ok && e.Address != "" {
+		if e, ok := a.dir.Get(string(s.ID)); ok && e.Address != "" && !e.Leaving {
 			members = append(members, authority.Member{
 				Name: identity.NameOf(string(s.ID)), ServerID: string(s.ID), Address: e.Address, Site: e.Site,
 			})
 		}
 	}
 	for _, m := range root.Members {
-		if a.removed.has(m.ServerID) {
+		if e, _ := a.dir.Get(m.ServerID); e.Leaving || a.removed.has(m.ServerID) {
 			removed = append(removed, m.ServerID)
 		} else if len(members) < MaxMembers {
 			members = append(members, m)
@@ -213,6 +209,7 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 			slices.Clone(root.History)
 		s.WindowRemaining, s.windowSource = m.Window(now, term)
 		s.Partitioned, s.RebootstrapWait, s.FailbackWait = m.Partitioned(), m.RebootstrapWait(), m.FailbackWait()
+		s.candidatesDead = m.CandidatesDead(now)
 		s.HolderWait = m.HolderWait(now)
 		s.GraceRemaining = m.GraceRemaining(now)
 		s.Arbiter = arbiter.Health{Store: "memory", Reachable: m.ArbiterReachable(now)}

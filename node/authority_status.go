@@ -43,8 +43,9 @@ type AuthorityStatus struct {
 	ShardUsage      []uint32       // bytes of leases in each shard
 	Err             error          // set if the root register is unusable or a shard is lost
 
-	root         authority.Root
-	windowSource authority.WindowSource
+	root           authority.Root
+	candidatesDead bool
+	windowSource   authority.WindowSource
 }
 
 // failedStores returns the names and errors of the stores of a replicated arbiter that do not work.
@@ -88,6 +89,7 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 		WindowRemainingMs: uint32(s.WindowRemaining.Milliseconds()), WindowSource: string(s.windowSource),
 		Partitioned: s.Partitioned, RebootstrapWait: s.RebootstrapWait, FailbackWait: s.FailbackWait,
 		Arbiter: healthProto(s.Arbiter), RunsPaused: s.RunsPaused, HolderWaitMs: uint32(s.HolderWait.Milliseconds()),
+		Ephemeral: r.Ephemeral, CandidatesDead: s.candidatesDead,
 		Shards: &coorddv1.Shards{Count: r.Params.Shards.Count, Bytes: r.Params.Shards.Bytes},
 	}
 	if !r.Group.IsZero() {

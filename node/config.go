@@ -151,7 +151,7 @@ type Config struct {
 	// memory. Use replicated.New with the ID from coordd arbiter init, or setup.Memory in tests.
 	Arbiter arbiter.Store
 	// RebootstrapAfter is how long the Raft group may be leaderless in fallback mode before the
-	// remaining nodes form a new group (default 30 s).
+	// remaining nodes form a new group (default 30 s). Ephemeral members wait at most 5 s.
 	RebootstrapAfter time.Duration
 	// RunRetention is the least time for which the run records that this node writes are kept: 1 hour to
 	// 10 years (default runs.DefaultRetention).

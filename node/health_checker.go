@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/hashicorp/raft"
 
@@ -89,6 +90,12 @@ func (h *healthChecker) checks() server.HealthChecks {
 
 // ready returns nil if the node is usable, and the arbiter would let the cluster continue without it.
 func (h *healthChecker) ready(context.Context) error {
+	if h.cfg.Ephemeral {
+		// The probe is the application's too, so an outage of the arbiter must not take all replicas out of service.
+		// A deploy stops anyway, because no new member can join.
+		return ignoreGrace(h.checkUsable())
+	}
+
 	if err := ignoreGrace(h.checkUsable()); err != nil || !h.driver.inUse() {
 		return err
 	}
@@ -97,7 +104,7 @@ func (h *healthChecker) ready(context.Context) error {
 
 // checkUsable returns nil if the node is synced and leases can be acquired through it.
 func (h *healthChecker) checkUsable() error {
-	switch names := h.syncer.InitialUnsynced(); {
+	switch names := h.awaitedPeers(); {
 	case len(names) == 1 && names[0] == h.cfg.Name:
 		return errs.Errorf(leases.ErrUnavailable, "%s is not a member yet: %v", h.cfg.Name, h.lessors.notServing())
 	case len(names) > 0:
@@ -112,9 +119,29 @@ func (h *healthChecker) checkUsable() error {
 	return h.checkGrants(true)
 }
 
+// awaitedPeers returns the members that this node must sync with before it is ready. An ephemeral member may be the
+// replacement of one that does not respond, so it does not wait for those. Restores still do if they need them.
+func (h *healthChecker) awaitedPeers() []string {
+	names := h.syncer.InitialUnsynced()
+	if !h.cfg.Ephemeral {
+		return names
+	}
+
+	root, _ := h.driver.root()
+	return slices.DeleteFunc(names, func(name string) bool {
+		member, _ := root.Member(name)
+		return h.dir.Unresponsive(member.ServerID)
+	})
+}
+
 // checkPromoted fails while this node waits to become a voter, because the group tolerates fewer
-// failures until then. This does not matter in fallback mode.
+// failures until then. This does not matter in fallback mode. An ephemeral member may never vote, and
+// one that leaves waits for its successor.
 func (h *healthChecker) checkPromoted() error {
+	if h.cfg.Ephemeral {
+		return nil
+	}
+
 	g := h.local.raftGroup()
 	if root, known := h.driver.root(); g == nil || known && root.Mode == authority.Fallback {
 		return nil

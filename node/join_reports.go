@@ -46,14 +46,10 @@ func (j *joinReports) run() {
 		case !known || g == nil || j.driver.err() != nil:
 		case root.Owner.Node == j.cfg.Name:
 			j.update(func(reports map[string]joinReport) { j.receive(root, reports) })
-		case !listsMember(root, j.cfg.Name) && !j.local.inConfiguration(g):
+		case !root.Lists(j.cfg.Name) && !j.local.inConfiguration(g):
 			j.update(j.send)
 		}
 	}
-}
-
-func listsMember(root authority.Root, name string) bool {
-	return slices.ContainsFunc(root.Members, func(m authority.Member) bool { return m.Name == name })
 }
 
 func (j *joinReports) send(reports map[string]joinReport) {
@@ -74,7 +70,7 @@ func (j *joinReports) receive(root authority.Root, reports map[string]joinReport
 		}
 	}
 	maps.DeleteFunc(j.received, func(name string, r joinReport) bool {
-		return r.expires.Before(now) || listsMember(root, name)
+		return r.expires.Before(now) || root.Lists(name)
 	})
 	clear(reports)
 }

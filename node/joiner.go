@@ -174,13 +174,18 @@ func (j *joiner) leaderAddress(others []*peerv1.HelloResponse) string {
 	return ""
 }
 
-// rebootstrap discards the defunct Raft group's state and enters another group as a new
-// incarnation. If form is set, the node becomes its only voter (protocol section 7). It can be
-// retried.
+// rebootstrap is like enterGroup, but does nothing if the node is in that group already.
 func (j *joiner) rebootstrap(cluster, group leases.ID, form bool) error {
 	if self, g := j.local.identityAndGroup(); g != nil && self.Cluster == cluster && self.Group == group {
 		return nil
 	}
+
+	return j.enterGroup(cluster, group, form)
+}
+
+// enterGroup discards the node's Raft state and enters a group as a new incarnation. If form is set,
+// the node becomes its only voter (protocol section 7). It can be retried.
+func (j *joiner) enterGroup(cluster, group leases.ID, form bool) error {
 	if err := j.local.leaveGroup(); err != nil {
 		return fmt.Errorf("leave the Raft group: %w", err)
 	}
@@ -218,9 +223,11 @@ func (j *joiner) joinRootGroup() {
 	for waited := false; j.ctx.Err() == nil; j.pause(j.cfg.ElectionTimeout / 4) {
 		root, known := j.driver.root()
 		g := j.local.raftGroup()
+		// The leader drops an ephemeral node that pauses before it is listed, and the node's log does not show that.
+		unlisted := root.Ephemeral && !root.Lists(j.cfg.Name)
 		switch {
-		case !known || g == nil || j.local.identity().Group != root.Group:
-		case j.local.inConfiguration(g):
+		case !known || g == nil || j.local.identity().Group != root.Group || j.leaving.Load():
+		case j.local.inConfiguration(g) && !unlisted:
 			if waited {
 				j.setState(stateJoined)
 				waited = false

@@ -39,6 +39,10 @@ type membership struct {
 // remove permanently removes a member. Removing a reachable member requires force. A removal that
 // would leave the cluster without a quorum always fails.
 func (ms *membership) remove(ctx context.Context, g *group, name string, force bool) (string, error) {
+	if ms.cfg.Ephemeral {
+		return "", errs.Errorf(leases.ErrInvalid,
+			"cannot remove ephemeral member %q: stop it, and the cluster removes it", truncate(name))
+	}
 	if !force {
 		ms.prober.awaitSilence(ctx, name)
 	}
@@ -233,7 +237,9 @@ func (ms *membership) run() {
 			ms.timeOfDay.refresh()
 			ms.prober.persistMembers(g)
 			ms.negotiateLevel(g)
-			ms.promote(g, caughtUp, commit)
+			if !ms.cfg.Ephemeral { // see reconciler
+				ms.promote(g, caughtUp, commit)
+			}
 			if len(caughtUp) > 0 {
 				pause /= 4 // a member is waiting for promotion
 			}
@@ -277,14 +283,11 @@ func (ms *membership) promote(g *group, target map[raft.ServerID]uint64, commit 
 			continue
 		}
 		free--
-		ms.log.Info("promoting member to voter", "member", s.ID)
 		ctx, cancel := context.WithTimeout(ms.ctx, 4*ms.cfg.ElectionTimeout)
 		ms.changing <- struct{}{}
 		var err error
 		if _, in := g.Server(string(s.ID)); in { // it may have been removed meanwhile
-			err = ms.changeVoters(ctx, func() raft.IndexFuture {
-				return g.Raft.AddVoter(s.ID, s.Address, 0, ms.cfg.ElectionTimeout)
-			})
+			err = ms.addVoter(ctx, g, s)
 		}
 		<-ms.changing
 		cancel()
@@ -292,6 +295,15 @@ func (ms *membership) promote(g *group, target map[raft.ServerID]uint64, commit 
 			ms.log.Warn("failed to promote member", "member", s.ID, "err", err)
 		}
 	}
+}
+
+// addVoter promotes a server. The caller must hold changing.
+func (ms *membership) addVoter(ctx context.Context, g *group, s raft.Server) error {
+	ms.log.Info("promoting member to voter", "member", s.ID)
+
+	return ms.changeVoters(ctx, func() raft.IndexFuture {
+		return g.Raft.AddVoter(s.ID, s.Address, 0, ms.cfg.ElectionTimeout)
+	})
 }
 
 func (ms *membership) addMember(ctx context.Context, g *group, req *peerv1.JoinRequest) (voter bool, err error) {

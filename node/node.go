@@ -118,6 +118,9 @@ func (n *Node) start(ctx context.Context) error {
 		}
 	}
 	n.loops.Go(n.members.run)
+	if n.cfg.Ephemeral {
+		n.loops.Go(n.reconciler.run)
+	}
 	n.loops.Go(n.links.run)
 	n.loops.Go(n.certificates.run)
 	if dir, onDisk := n.local.identities.(*identity.Dir); onDisk {
@@ -166,14 +169,17 @@ func (n *Node) Done() <-chan struct{} { return n.fatal }
 func (n *Node) Err() error { return n.fatalErr() }
 
 // Close hands over its domains and leadership if possible, and releases all resources. It returns no
-// later than the end of ctx, even if a disk write hangs. The node remains a cluster member. Close is
-// idempotent.
+// later than the end of ctx, even if a disk write hangs. An ephemeral node leaves the cluster, and any
+// other remains a member. Close is idempotent.
 //
 // Before it hands over leadership, a node with many clients disconnects them gradually, which takes CloseDelay.
 // It does so faster if necessary to keep 8 s of ctx's time, or half of that time if that is less.
 func (n *Node) Close(ctx context.Context) (err error) {
 	n.closed.Do(func() {
 		n.stopping.Store(true)
+		if n.cfg.Ephemeral {
+			n.leaver.announce()
+		}
 
 		if n.Err() == nil {
 			half, cancel := await.Half(ctx)
@@ -185,7 +191,12 @@ func (n *Node) Close(ctx context.Context) (err error) {
 			half, cancel := await.Half(ctx)
 			n.syncer.Drain(half)
 			cancel()
-			g.StepDown(ctx)
+
+			if n.cfg.Ephemeral {
+				n.leaver.leave(ctx)
+			} else {
+				g.StepDown(ctx)
+			}
 		}
 		err = n.release(ctx)
 	})

@@ -39,6 +39,8 @@ type parts struct {
 	joiner       *joiner
 	joinReports  *joinReports
 	members      *membership
+	reconciler   *reconciler
+	leaver       *leaver
 	levels       *levelNegotiator
 	reporter     *reporter
 	health       *healthChecker
@@ -137,6 +139,18 @@ func (p *parts) connect(e *env) {
 		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, prober: p.prober,
 		reporter: p.reporter, levels: p.levels, timeOfDay: p.timeOfDay,
 		changing: make(chan struct{}, 1),
+	}
+	p.reconciler = &reconciler{
+		env:     e,
+		dir:     p.dir,
+		local:   p.local,
+		driver:  p.driver,
+		prober:  p.prober,
+		members: p.members,
+	}
+	p.leaver = &leaver{
+		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, reconciler: p.reconciler,
+		authority: p.authority,
 	}
 	*p.reporter = reporter{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, lessors: p.lessors,

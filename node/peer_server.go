@@ -144,15 +144,25 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 		resp.LeaderId, resp.LeaderAddress = string(leader), p.local.addressOf(string(leader))
 		resp.Applied, resp.Term = g.Raft.AppliedIndex(), g.Raft.CurrentTerm()
 		resp.NotMember = g.Excludes(req.GetSelf().GetServerId())
-		for _, m := range p.dir.Members() {
-			resp.Peers = append(resp.Peers,
-				&peerv1.Node{
-					ServerId: m.ServerID, Address: m.Address, StartCount: m.StartCount, Site: m.Site,
-					SiteKnown: m.SiteKnown,
-				})
-		}
+		resp.Peers = p.knownPeers()
 	}
 	return resp, nil
+}
+
+// knownPeers returns the addresses to pass on. Ephemeral members find each other in the root register instead,
+// because they would keep passing on the addresses of those that are gone.
+func (p *peerServer) knownPeers() (nodes []*peerv1.Node) {
+	if p.cfg.Ephemeral {
+		return nil
+	}
+
+	for _, m := range p.dir.Members() {
+		nodes = append(nodes, &peerv1.Node{
+			ServerId: m.ServerID, Address: m.Address, StartCount: m.StartCount, Site: m.Site, SiteKnown: m.SiteKnown,
+		})
+	}
+
+	return nodes
 }
 
 // Confirm responds to a quorum check (N4). Raft advances its term before it votes, so a positive

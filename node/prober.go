@@ -9,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/leases"
@@ -44,6 +46,16 @@ func (pr *prober) isReachable(id string) (directory.Peer, bool) {
 		return e, false
 	}
 	return pr.dir.Alive(id) // another node may have responded at that address
+}
+
+// probeStaying reports whether a member responds now, and is not stopping.
+func (pr *prober) probeStaying(peer directory.Peer) (*peerv1.HelloResponse, bool) {
+	resp, err := pr.helloWithin(peer.Address, pr.cfg.ElectionTimeout/2)
+	if err != nil {
+		return nil, false
+	}
+
+	return resp, resp.GetSelf().GetServerId() == peer.ID && !resp.GetSelf().GetStopping()
 }
 
 // awaitSilence lets the last contact with a member grow old if the member no longer responds.
@@ -94,6 +106,7 @@ func (pr *prober) probeMembers(g *group) map[string]bool {
 	for a := range addresses {
 		probes.Go(func() {
 			resp, err := pr.hello(a)
+			pr.dir.RecordProbe(a, resp.GetSelf().GetName())
 			if !errors.Is(err, mux.ErrTLS) {
 				pr.tlsErrors.Delete(a)
 			} else if _, known := pr.tlsErrors.Swap(a, strings.ToValidUTF8(err.Error(), "?")); !known {
@@ -102,12 +115,21 @@ func (pr *prober) probeMembers(g *group) map[string]bool {
 			if err == nil {
 				pr.recordPeers(resp)
 			} else {
-				pr.dir.RecordFailedProbe(a)
 				pr.log.Debug("no response", "from", a, "err", err)
 			}
 		})
 	}
 	probes.Wait()
+
+	// A restarted container has a new name at the same address.
+	pr.dir.RecordProbe(pr.cfg.Advertise, pr.cfg.Name)
+
+	for a := range pr.tlsErrors.Range {
+		if !addresses[a.(string)] {
+			pr.tlsErrors.Delete(a)
+		}
+	}
+
 	return addresses
 }
 
@@ -145,7 +167,9 @@ func (pr *prober) helloWithin(address string, timeout time.Duration) (*peerv1.He
 	if pr.inOwnCluster(resp) {
 		pr.recordRoundTrip(resp, pr.clock.Now().Sub(sent))
 	}
-	if joined && self.ServerID() == pr.local.identity().ServerID() { // the node may have switched groups
+	// An ephemeral member learns of its removal from the root register.
+	if joined && !pr.cfg.Ephemeral &&
+		self.ServerID() == pr.local.identity().ServerID() { // the node may have switched groups
 		pr.failIfRemoved(resp)
 	}
 	return resp, nil
@@ -246,13 +270,8 @@ func memberOf(n *peerv1.Node) identity.Member {
 
 // persistMembers forgets inactive former members and saves the addresses if they changed.
 func (pr *prober) persistMembers(g *group) {
-	servers := g.Servers()
-	if len(servers) > 0 {
-		pr.dir.Forget(func(e directory.Peer) bool {
-			_, in := raftgroup.Find(servers, e.ID)
-			return !in && pr.clock.Now().Sub(e.LastContact) > 60*pr.cfg.ElectionTimeout
-		})
-	}
+	pr.forgetFormerMembers(g.Servers())
+
 	members := pr.dir.Members()
 	if slices.Equal(members, pr.local.identity().Members) {
 		return
@@ -260,6 +279,28 @@ func (pr *prober) persistMembers(g *group) {
 	if err := pr.local.updateIdentity(func(self *identity.Identity) { self.Members = members }); err != nil {
 		pr.log.Warn("failed to save member addresses", "err", err)
 	}
+}
+
+// forgetFormerMembers deletes the directory's entries for silent servers that are no longer members.
+func (pr *prober) forgetFormerMembers(servers []raft.Server) {
+	root, _ := pr.driver.root()
+	if len(servers) == 0 && !root.Ephemeral {
+		return // this node has yet to learn the members
+	}
+
+	silence := 60 * pr.cfg.ElectionTimeout
+	if root.Ephemeral { // they never return, so this only leaves time to end the calls to them
+		silence = 4 * pr.cfg.ElectionTimeout
+	}
+
+	pr.dir.Forget(func(e directory.Peer) bool {
+		_, member := raftgroup.Find(servers, e.ID)
+		if listed, _ := root.Member(e.Name); root.Ephemeral && listed.ServerID == e.ID {
+			member = true
+		}
+
+		return !member && pr.clock.Now().Sub(e.LastContact) > silence
+	})
 }
 
 // probeSeeds sends Hello to all seeds. It returns the responses and describes the failures.

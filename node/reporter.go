@@ -261,6 +261,8 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 	}
 	switch {
 	case m.Voter:
+	case rp.cfg.Ephemeral:
+		m.Note = "non-voter"
 	case voters >= MaxVoters:
 		m.Note = fmt.Sprintf("non-voter: the cluster already has %d voters", MaxVoters)
 	case !m.Reachable:

@@ -50,10 +50,10 @@ func (sm *syncMembership) Paused(ctx context.Context) (bool, error) {
 
 // Members returns the committed Raft configuration plus any other members in the root register.
 // Those are from a previous group and may still hold data. In fallback mode the root register's
-// entry for a name is the newer one.
+// entry for a name is the newer one. Ephemeral members are only those in the root register (E3).
 func (sm *syncMembership) Members() []peers.Member {
 	by := map[string]peers.Member{}
-	if g := sm.local.raftGroup(); g != nil {
+	if g := sm.local.raftGroup(); g != nil && !sm.cfg.Ephemeral {
 		servers := g.Committed()
 		if g.Raft.CommitIndex() == 0 { // no leader since the restart: the last change may be committed
 			servers = slices.Concat(servers, g.Servers())
@@ -87,7 +87,7 @@ func (sm *syncMembership) asPeer(id, site string) peers.Member {
 		m.Site = sm.cfg.Site
 	case known && e.SiteKnown:
 		m.Site = e.Site
-	case site == "":
+	case site == "" && !sm.cfg.Ephemeral:
 		m.Site = statesync.UnknownSite + m.Name
 	}
 	return m

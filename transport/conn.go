@@ -127,6 +127,14 @@ func (c *Conn) Close() error {
 	return nil
 }
 
+// Idle reports whether no call or session is using a connection.
+func (c *Conn) Idle() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	return len(c.active) == 0
+}
+
 // enter reports whether c is open. If so, the caller must call c.running.Done.
 func (c *Conn) enter() bool {
 	c.mu.Lock()

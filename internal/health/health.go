@@ -90,12 +90,24 @@ func (l *problemList) add(cause, next string) {
 	*l = append(*l, &coorddv1.Problem{Cause: cause, NextStep: next})
 }
 
+// removalAdvice continues the next step for members that do not respond.
+func (v view) removalAdvice() string {
+	a := v.Authority
+	if a.GetEphemeral() {
+		return "; a dead member is removed automatically"
+	}
+
+	if v.granting && (a == nil || v.mode() == authority.Raft && !v.arbiterFailing()) { // otherwise a removal fails
+		return "; if one is permanently lost, run coordd remove NAME"
+	}
+
+	return ""
+}
+
 func (v view) verdict() *coorddv1.Verdict {
 	var problems problemList
-	a, orRemove := v.Authority, ""
-	if v.granting && (a == nil || v.mode() == authority.Raft && !v.arbiterFailing()) { // otherwise a removal fails
-		orRemove = "; if one is permanently lost, run coordd remove NAME"
-	}
+	a := v.Authority
+	orRemove := v.removalAdvice()
 	headline, lost := v.lostSites()
 	if !v.granting {
 		cause, next := v.outage()
@@ -268,7 +280,7 @@ func (v view) failbackStep() string {
 		return "wait for the automatic failback"
 	case slices.ContainsFunc(v.members, func(m member) bool { return !m.Reachable && m.partitioned }):
 		return "repair the network; failback is then automatic"
-	case alone && !slices.Equal(v.Authority.TakeoverCandidates, []string{v.Node}):
+	case alone && !v.Authority.Ephemeral && !slices.Equal(v.Authority.TakeoverCandidates, []string{v.Node}):
 		return "start another member; failback is then automatic"
 	}
 	return "wait; the reachable members resume Raft on their own (see serve --rebootstrap-after)"
@@ -290,22 +302,43 @@ func (v view) outage() (cause, next string) {
 	case v.mode() == authority.Fallback:
 		return cmp.Or(v.RenewError, "not serving in fallback mode yet"), checkArbiter
 	case v.isLeader() && a.WindowRemainingMs == 0:
-		return "the leader's authority lease expired; arbiter: " + DescribeArbiter(a.Arbiter),
-			"restore the leader's connection to the arbiter, or to all of " + strings.Join(a.TakeoverCandidates, ", ")
-	case v.Leader == "" && v.arbiterFailing():
-		cause, next = v.arbiterProblem()
-		return "no leader" + v.quorum() + "; " + cause, next
-	case v.Leader == "" && slices.ContainsFunc(v.members, func(m member) bool {
-		return m.Reachable && slices.Contains(a.TakeoverCandidates, m.Name)
-	}):
-		return "no leader" + v.quorum() + state, "wait for an election or a takeover"
+		next = "restore the leader's connection to the arbiter"
+		if !a.Ephemeral {
+			next += ", or to all of " + strings.Join(a.TakeoverCandidates, ", ")
+		}
+		return "the leader's authority lease expired; arbiter: " + DescribeArbiter(a.Arbiter), next
 	case v.Leader == "":
-		// A candidate that is cut off or has no DNS record looks like a lost one, and may be serving.
-		return "no leader" + v.quorum() + state,
-			"check that " + strings.Join(a.TakeoverCandidates, ", ") + " can be resolved and reached from " + v.Node +
-				", and run coordd status there: the cluster may be serving without this member"
+		return v.leaderlessOutage(state)
 	}
 	return v.raftOutage(state)
+}
+
+// leaderlessOutage explains why a cluster in Raft mode has neither a leader nor a takeover.
+func (v view) leaderlessOutage(state string) (cause, next string) {
+	a := v.Authority
+	candidates := strings.Join(a.TakeoverCandidates, ", ")
+	mayTakeOver := func(m member) bool { return m.Reachable && slices.Contains(a.TakeoverCandidates, m.Name) }
+
+	switch {
+	case v.arbiterFailing():
+		cause, next = v.arbiterProblem()
+		return "no leader" + v.quorum() + "; " + cause, next
+	case slices.ContainsFunc(v.members, mayTakeOver):
+		return "no leader" + v.quorum() + state, "wait for an election or a takeover"
+	case a.CandidatesDead && a.Ephemeral:
+		limit := authority.Params{LeaseMs: int64(a.LeaseMs)}.PromiseLimit()
+		return "all earlier members are gone without a handover",
+			fmt.Sprintf("wait up to %v for the automatic takeover, and then for its grace period", limit)
+	case a.CandidatesDead:
+		return "no takeover candidate is left: " + subject(a.TakeoverCandidates, "is", "are") +
+				" unreachable, and silent at the arbiter",
+			"start a member under one of those names; if all are permanently stopped, run coordd takeover --force"
+	}
+
+	// A candidate that is cut off or has no DNS record looks like a lost one, and may be serving.
+	return "no leader" + v.quorum() + state,
+		"check that " + candidates + " can be resolved and reached from " + v.Node +
+			", and run coordd status there: the cluster may be serving without this member"
 }
 
 // raftOutage explains an outage in which the arbiter has no part.

@@ -150,7 +150,7 @@ func newCluster(t testing.TB, cfg Config) *Cluster {
 	for i := range cfg.Nodes + cfg.Spare {
 		c.members = append(c.members, &member{
 			host: fmt.Sprintf("n%d", i+1), disk: newDisk(), clock: faulty.NewClock(c.True),
-			electionTimeout: cfg.ElectionTimeout,
+			electionTimeout: cfg.ElectionTimeout, writes: newGate(), proposals: newGate(),
 		})
 	}
 	for i, site := range cfg.Sites {

@@ -1,7 +1,6 @@
 package sim
 
 import (
-	"fmt"
 	"slices"
 	"time"
 
@@ -59,7 +58,7 @@ func (n *node) state() authority.NodeState {
 		return f
 	}
 	if s.p.Members {
-		f.Self = authority.Member{Name: n.name, ServerID: fmt.Sprint(n.name, ".", v.id), Address: n.name}
+		f.Self = v.asMember()
 	}
 	f.Group, f.Epoch, f.Term = v.g.id, v.table.Epoch(), v.term
 	f.QuorumLost = len(v.last().config.voters) > 0 &&
@@ -69,6 +68,9 @@ func (n *node) state() authority.NodeState {
 	}
 	f.Leading, f.Ready, f.VoterNames = true, v.caughtUp(), s.names(v.last().config.voters.nodes())
 	f.Candidates = s.names(v.candidates() | s.listed)
+	if s.p.Ephemeral {
+		f.Members = v.rootMembers()
+	}
 	f.Voters, f.ChangingVoters = v.voters(), s.now < v.changingVotersUntil
 	f.Bump = v.table.Counter() >= s.p.Bump
 	if f.Bump && s.p.Raise > 0 {
@@ -145,6 +147,8 @@ func (n *node) perform(a authority.Action) {
 	case authority.FormGroup:
 		n.changeGroup(a.Group, a)
 	case authority.JoinGroup:
+		n.changeGroup(a.Group, a)
+	case authority.Rejoin:
 		n.changeGroup(a.Group, a)
 	case authority.Verify:
 		n.verify(a)

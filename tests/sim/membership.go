@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases/table"
 )
@@ -137,6 +138,29 @@ func (v *server) candidates() uint32 {
 		nodes |= v.entryAt(v.commit).config.members.nodes()
 	}
 	return nodes
+}
+
+func (v *server) asMember() authority.Member {
+	return authority.Member{Name: v.n.name, ServerID: fmt.Sprint(v.n.name, ".", v.id), Address: v.n.name}
+}
+
+// rootMembers returns the members that leader v lists: those of its configuration, and those listed already.
+func (v *server) rootMembers() (all []authority.Member) {
+	for _, n := range v.s.nodes {
+		member, found := v.n.root.Member(n.name)
+		for _, w := range v.last().config.members {
+			if w.n == n {
+				member = w.asMember()
+				found = true
+			}
+		}
+
+		if found {
+			all = append(all, member)
+		}
+	}
+
+	return all
 }
 
 // bootstrapOp returns the first op in the group's log.

@@ -80,6 +80,7 @@ func (n *node) start() {
 	n.machine = authority.New(authority.Config{
 		Name:             n.name,
 		Cluster:          n.cluster,
+		Ephemeral:        s.p.Ephemeral,
 		RebootstrapAfter: s.rebootstrapAfter,
 		Rules:            s.rules,
 		ElectionTimeout:  cmp.Or(s.p.ElectionTimeout, s.lease/5),

@@ -25,6 +25,7 @@ type Profile struct {
 	// ElectionTimeout sets the nodes' polls and timeouts. 0 means a fifth of the authority lease.
 	ElectionTimeout time.Duration
 	Members         bool   // nodes advertise their addresses in the root register
+	Ephemeral       bool   // the members are ephemeral; needs Members
 	Names           int    // number of lease names; 0 means all
 	Bump            uint32 // grants per epoch before a bump
 	Raise           uint32 // if not 0, an operator raises the epoch by this much instead

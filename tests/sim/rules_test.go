@@ -22,13 +22,14 @@ type ruleCase struct {
 
 // schedule is either a script or a profile for random schedules.
 type schedule struct {
-	script   func(*Sim)
-	lease    time.Duration // authority lease for a script; 0 means 10s
-	election time.Duration // see Profile.ElectionTimeout
-	spare    bool          // add a fourth node without starting it
-	four     bool          // add a fourth voter
-	profile  string
-	seed     uint64 // known to break the invariant
+	script    func(*Sim)
+	lease     time.Duration // authority lease for a script; 0 means 10s
+	election  time.Duration // see Profile.ElectionTimeout
+	spare     bool          // add a fourth node without starting it
+	four      bool          // add a fourth voter
+	ephemeral bool
+	profile   string
+	seed      uint64 // known to break the invariant
 }
 
 func scripted(script func(*Sim)) schedule { return schedule{script: script} }
@@ -39,12 +40,18 @@ func defaultTimings(script func(*Sim)) schedule {
 
 func fourVoters(script func(*Sim)) schedule { return schedule{script: script, four: true} }
 
+func ephemeral(script func(*Sim)) schedule {
+	return schedule{script: script, spare: true, ephemeral: true}
+}
+
 func random(profile string, seed uint64) schedule { return schedule{profile: profile, seed: seed} }
 
 var ruleCases = []ruleCase{
 	// Authority.
 	{"TakeoverPromise", "T1", rules.TakeoverPromise, "I1", random("mixed", 5), nil},
 	{"TakeoverWait", "T2", rules.TakeoverWait, "I1", random("mixed", 0), nil},
+	{"PromiseLimit", "S100", rules.PromiseLimit, "I1", ephemeral(newNodeDuringOutage), nil},
+	{"TakeoverLimitWait", "S101", rules.TakeoverLimitWait, "I1", ephemeral(newNodeDuringOutage), nil},
 	{"PromiseTerm", "W1", rules.PromiseTerm, "I2", scripted(promiseTerm), nil},
 	{"PromiseRootMatches", "S1", rules.PromiseRootMatches, "I1", random("outages", 142), nil},
 	{"PromisePendingTakeover", "S2", rules.PromisePendingTakeover, "I1", scripted(promisePendingTakeover), nil},
@@ -191,6 +198,8 @@ var ruleCases = []ruleCase{
 	{"TakeoverElection", "V33", rules.TakeoverElection, "live", defaultTimings(takeoverElection), nil},
 	{"TakeoverQuorumLost", "V34", rules.TakeoverQuorumLost, "live", defaultTimings(takeoverQuorumLost), nil},
 	{"FailbackHolders", "V35", rules.FailbackHolders, "live", fourVoters(failbackHolders), nil},
+	{"TakeoverAnyNode", "V36", rules.TakeoverAnyNode, "live", ephemeral(allMembersReplaced), nil},
+	{"VerdictsReset", "V37", rules.VerdictsReset, "live", ephemeral(leaderBehindCutLink), nil},
 	{"Resume", "V7", rules.Resume, "live", scripted(resume), nil},
 	{"RecognizeWrite", "V7", rules.RecognizeWrite, "live", scripted(recognizeWrite), []rules.Rule{rules.Survey}},
 	{"PendingGroupCleared", "S60", rules.PendingGroupCleared, "live", scripted(pendingGroupCleared), nil},
@@ -216,6 +225,8 @@ func (n *ruleCase) config(set rules.Set, seed uint64) Config {
 	}
 	p := quiet(lease, nodes)
 	p.Spare = n.spare
+	p.Members = n.ephemeral
+	p.Ephemeral = n.ephemeral
 	p.ElectionTimeout = n.election
 	return Config{Seed: seed, Profile: p, Rules: set, Steps: []Step{}, Script: n.script, Length: 30 * lease}
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // Action is work for the driver: Load, *Swap, RequestPromises, TransferLeadership, Verify,
-// Import, RaiseEpoch, Drain, Install, Survey, FormGroup, JoinGroup, WriteHeartbeat or LoadHeartbeat.
+// Import, RaiseEpoch, Drain, Install, Survey, FormGroup, JoinGroup, Rejoin, WriteHeartbeat or LoadHeartbeat.
 type Action interface{ action() }
 
 // Load reads the root register. Report the result to Loaded.
@@ -72,6 +72,10 @@ type FormGroup struct{ Cluster, Group leases.ID }
 // JoinGroup leaves the current Raft group, if any, for Group. Report the result to GroupChanged.
 type JoinGroup struct{ Cluster, Group leases.ID }
 
+// Rejoin discards the log and the job state of a removed ephemeral member, which then joins Group as a new
+// incarnation (E4). Report the result to GroupChanged.
+type Rejoin struct{ Cluster, Group leases.ID }
+
 func (Load) action()               {}
 func (*Swap) action()              {}
 func (RequestPromises) action()    {}
@@ -84,3 +88,4 @@ func (Install) action()            {}
 func (Survey) action()             {}
 func (FormGroup) action()          {}
 func (JoinGroup) action()          {}
+func (Rejoin) action()             {}

@@ -102,7 +102,7 @@ func (m *Machine) startFailback(now clock.Instant) Action {
 		return m.writeAction(now, forAttempt, next)
 	}
 	eligible := l != nil && (l.group == root.Group || l.group == m.pendingGroup && m.mayReplaceGroup())
-	if !eligible || l.readyAt == 0 || m.node.Epoch == 0 || root.Pinned {
+	if !eligible || l.readyAt == 0 || m.node.Epoch == 0 || root.Pinned || m.leaving {
 		return nil
 	}
 	if m.failbackMustWait(now) || m.HolderWait(now) > 0 {

@@ -22,7 +22,7 @@ func (m *Machine) bootstrap(now clock.Instant) Action {
 	root := Root{
 		Cluster: m.r.root.Cluster, Params: params, Epoch: 1, Mode: Importing, GraceDone: true, Group: m.cfg.Nonce(),
 		Owner: Owner{Node: m.cfg.Name}, Candidates: []string{m.cfg.Name}, CeilingMs: params.MinGraceMs,
-		ProofKey: m.cfg.ProofKey, Level: m.node.Level,
+		ProofKey: m.cfg.ProofKey, Level: m.node.Level, Ephemeral: m.cfg.Ephemeral,
 	}
 	root.recordTransition(m.cfg.Name, Bootstrap, m.node.Now)
 	return m.writeAction(now, forBootstrap, root)
@@ -45,8 +45,12 @@ func (m *Machine) adopt(now clock.Instant) Action {
 func (m *Machine) reconcileGroup(now clock.Instant) Action {
 	root := &m.r.root
 	abandoned := m.groupAbandoned(now)
-	if m.changingGroup {
+	if m.changingGroup || m.leaving {
 		return nil
+	}
+	if m.wasRemoved() {
+		m.changingGroup = true
+		return Rejoin{Cluster: root.Cluster, Group: root.Group}
 	}
 	own := m.node.Group
 	switch {
@@ -84,9 +88,12 @@ func (m *Machine) formGroup(group leases.ID) Action {
 	return FormGroup{Cluster: m.r.root.Cluster, Group: group}
 }
 
-// GroupChanged reports the result of a FormGroup or JoinGroup action.
+// GroupChanged reports the result of a FormGroup, JoinGroup or Rejoin action.
 func (m *Machine) GroupChanged(now clock.Instant, a Action, err error) {
 	m.changingGroup = false
+	if _, ok := a.(Rejoin); ok && err == nil {
+		m.mustRejoin = false
+	}
 	if _, ok := a.(FormGroup); ok && err == nil {
 		m.leaderlessSince, m.formedAt = now, now
 		for _, p := range m.absent {
@@ -100,16 +107,15 @@ func (m *Machine) recordMembers(next *Root) {
 	if len(m.node.Members) == 0 {
 		return
 	}
-	for _, id := range m.node.Removed {
-		if !slices.Contains(next.Removed, id) {
-			next.Removed = append(next.Removed, id)
-		}
-	}
-	// The node's list may be based on an older version of the register.
+
+	// The node's list may be based on an older version of the register, and the Raft configuration may still have
+	// ephemeral members that are gone.
 	next.Members = slices.DeleteFunc(slices.Clone(m.node.Members), func(o Member) bool {
-		return slices.Contains(next.Removed, o.ServerID)
+		return m.isUnlisted(o.Name) && !m.reaches(o.Name)
 	})
-	next.Removed = next.Removed[max(len(next.Removed)-maxRemoved, 0):]
+
+	next.remove(slices.Concat(m.node.Removed, m.deadMembers()))
+	next.assignSlots(&m.r.root)
 }
 
 // isRemoved reports whether root records the removal of this node (H3). Absence from the members is not
@@ -127,13 +133,19 @@ func (m *Machine) advertise(now clock.Instant) Action {
 	if m.on(rules.OwnerWrites) && root.Mode != Fallback {
 		return nil // only the leader writes in the other modes (V5)
 	}
+	if m.leaving || m.wasRemoved() {
+		return nil
+	}
 	i := slices.IndexFunc(root.Members, func(o Member) bool { return o.Name == m.cfg.Name })
+	if i >= 0 {
+		self.Slot = root.Members[i].Slot
+	}
 	if self.Address == "" || i >= 0 && root.Members[i] == self {
 		return nil
 	}
 	if i < 0 && len(root.Members) >= maxMembers { // replace a disconnected member
 		i = slices.IndexFunc(root.Members, func(o Member) bool { return !slices.Contains(m.node.Alive, o.Name) })
-		if i < 0 {
+		if i < 0 || root.Ephemeral { // a dead one will be removed soon
 			return nil
 		}
 	}
@@ -144,5 +156,6 @@ func (m *Machine) advertise(now clock.Instant) Action {
 		next.Members = append(next.Members, self)
 	}
 	slices.SortFunc(next.Members, func(a, b Member) int { return strings.Compare(a.Name, b.Name) })
+	next.assignSlots(root)
 	return m.writeAction(now, forMember, next)
 }

@@ -98,7 +98,7 @@ func (m *Machine) stepHandover(now clock.Instant) Action {
 	case stageWrite:
 		next := m.r.root.clone()
 		next.Epoch++
-		next.Mode, next.GraceDone, next.Pinned = Fallback, false, true
+		next.Mode, next.GraceDone, next.Pinned = Fallback, false, !m.leaving
 		next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
 		next.recordTransition(m.cfg.Name, Handover, m.node.Now)
 		h.epoch = next.Epoch

@@ -13,11 +13,12 @@ import (
 // availability. A fully connected cluster with a working leader neither writes nor reads them.
 
 // HeartbeatKey returns the key of a member's heartbeat register. Only its version matters.
-func HeartbeatKey(member string) string { return "heartbeat/" + member }
+func (r *Root) HeartbeatKey(member string) string { return "heartbeat/" + r.RegisterName(member) }
 
 // WriteHeartbeat writes this node's heartbeat register. Report the result to HeartbeatWritten. Report
 // arbiter.ErrUnknown only if a later read finds the register unchanged.
 type WriteHeartbeat struct {
+	Key   string
 	From  arbiter.Version
 	Write arbiter.Write
 	sent  clock.Instant
@@ -26,6 +27,7 @@ type WriteHeartbeat struct {
 // LoadHeartbeat reads a member's heartbeat register. Report the result to HeartbeatLoaded.
 type LoadHeartbeat struct {
 	Member string
+	Key    string
 	peer   *absentPeer
 	sent   clock.Instant
 }
@@ -84,10 +86,11 @@ type absentPeer struct {
 	name      string
 	readAt    clock.Instant // start of the last successful read; 0 if none
 	advanced  bool          // the version has changed since the first read
+	unlisted  bool          // it is ephemeral and not a member, so it has no register
 	unchanged int           // reads since the version last changed
 }
 
-func (p *absentPeer) dead() bool  { return p.unchanged >= deadAfter }
+func (p *absentPeer) dead() bool  { return p.unlisted || p.unchanged >= deadAfter }
 func (p *absentPeer) alive() bool { return p.advanced && !p.dead() }
 
 // absentPeers holds what this node knows of the members that it cannot reach.
@@ -136,13 +139,22 @@ func (m *Machine) trackAbsent() {
 		names = append(names, member.Name)
 	}
 	m.absent.set(slices.DeleteFunc(names, m.reaches))
+
+	for _, p := range m.absent {
+		p.unlisted = m.isUnlisted(p.name)
+	}
+}
+
+// isUnlisted reports whether the cluster has ephemeral members, and name is not one of them.
+func (m *Machine) isUnlisted(name string) bool {
+	return m.r.root.Ephemeral && !m.r.root.Lists(name)
 }
 
 // cutOff reports whether a node that could exclude this one may be out of reach: the owner or, in
-// fallback mode, any member.
+// fallback mode, any member. Any ephemeral node may then remove this one, even over a link that works one way.
 func (m *Machine) cutOff() bool {
 	if m.r.root.Mode == Fallback {
-		return len(m.absent) > 0 || !m.node.HasLeader
+		return m.r.root.Ephemeral || len(m.absent) > 0 || !m.node.HasLeader
 	}
 	return !m.reaches(m.r.root.Owner.Node)
 }
@@ -169,14 +181,18 @@ func (m *Machine) CanLead(now clock.Instant) bool {
 // exchangeHeartbeats reads the heartbeats of absent members. It writes this node's heartbeat while it is
 // cut off, and to learn which node could lead.
 func (m *Machine) exchangeHeartbeats(now clock.Instant) Action {
-	if (m.cutOff() || m.leaderStalled(now)) && m.heartbeat.start(now) {
+	needed := m.cutOff() || m.leaderStalled(now)
+	if needed && !m.isUnlisted(m.cfg.Name) && m.heartbeat.start(now) {
 		return WriteHeartbeat{
-			m.heartbeat.version, arbiter.Write{Nonce: m.cfg.Nonce(), Data: []byte("{}"), By: m.cfg.Name}, now,
+			Key:   m.r.root.HeartbeatKey(m.cfg.Name),
+			From:  m.heartbeat.version,
+			Write: arbiter.Write{Nonce: m.cfg.Nonce(), Data: []byte("{}"), By: m.cfg.Name},
+			sent:  now,
 		}
 	}
 	for _, p := range m.absent {
-		if p.start(now) {
-			return LoadHeartbeat{p.name, p, now}
+		if !p.unlisted && p.start(now) {
+			return LoadHeartbeat{Member: p.name, Key: m.r.root.HeartbeatKey(p.name), peer: p, sent: now}
 		}
 	}
 	return nil

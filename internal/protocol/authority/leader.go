@@ -26,7 +26,8 @@ type leaderState struct {
 	source     WindowSource        // what last extended the window
 	suspended  bool                // closed by a handover
 
-	unconfirmed         bool // the latest window write is not known to have succeeded
+	lastWriteSent       clock.Instant // start of the request that wrote lastWrite
+	unconfirmed         bool          // the latest window write is not known to have succeeded
 	nextWrite, nextPoll clock.Instant
 	closedSince         clock.Instant // 0 while the window is open
 	polls               uint64

@@ -23,6 +23,7 @@ type Config struct {
 	Name             string          // node name
 	IDPrefix         string          // starts every server ID that the node has had with its current data
 	Cluster          leases.ID       // zero if the node has no cluster yet and may bootstrap one
+	Ephemeral        bool            // must equal Root.Ephemeral
 	ProofKey         proof.Key       // stored if this node claims the root register
 	ElectionTimeout  time.Duration   // Raft's; see timing.Scale
 	RebootstrapAfter time.Duration   // how long a group may be leaderless before it is replaced
@@ -73,7 +74,9 @@ type Machine struct {
 	failbackSent    clock.Instant  // when this node last tried to start an import
 	leaderlessSince clock.Instant
 	pendingGroup    leases.ID // formed by this node but not yet in the root register
-	changingGroup   bool      // a FormGroup or JoinGroup is in progress
+	changingGroup   bool      // a FormGroup, JoinGroup or Rejoin is in progress
+	mustRejoin      bool      // the root register has stopped listing this ephemeral node
+	leaving         bool      // see Leave
 
 	heartbeat          ownHeartbeat
 	absent             absentPeers
@@ -96,7 +99,7 @@ type NodeState struct {
 	VoterNames []string  // leader only: voters of the latest configuration, committed or not
 	Candidates []string  // leader only: members that are takeover candidates while alive; sorted
 	Members    []Member  // leader only: all known members, sorted by name
-	Removed    []string  // leader only: server IDs in the root register that an operator has removed
+	Removed    []string  // leader only: server IDs in the root register that leave or were removed
 	// Ceiling is the TTL ceiling that the leader wants, or 0 for no change. It may drop only when
 	// no lease with a longer TTL is held, in flight or still being accepted (W5).
 	Ceiling  time.Duration
@@ -147,7 +150,7 @@ func (m *Machine) step(now clock.Instant) Action {
 	}
 	for _, step := range []func(clock.Instant) Action{
 		m.reconcileGroup, m.maintainWindow, m.failback, m.stepHandover, m.survey, m.endGrace, m.takeOver, m.advertise,
-		m.exchangeHeartbeats,
+		m.removeInFallback, m.exchangeHeartbeats,
 	} {
 		if a := step(now); a != nil {
 			return a
@@ -256,7 +259,10 @@ func (m *Machine) checkCluster(root Root) error {
 				"check --arbiter and --arbiter-id, or use an empty data directory to join that cluster",
 			ErrForeign, root.Cluster, m.cfg.Cluster)
 	}
-	if m.isRemoved(&root) {
+	if err := m.checkMemberKind(&root); err != nil {
+		return err
+	}
+	if !root.Ephemeral && m.isRemoved(&root) {
 		return fmt.Errorf("%w, as the arbiter shows: to rejoin, empty the data directory first", ErrRemoved)
 	}
 	return m.cfg.Build.Check("the cluster in the arbiter", root.Level)
@@ -264,6 +270,7 @@ func (m *Machine) checkCluster(root Root) error {
 
 // setRegister records r as the latest known state of the root register.
 func (m *Machine) setRegister(now clock.Instant, r register) {
+	m.trackMembership(&r.root)
 	if r.root.Epoch != m.r.root.Epoch {
 		m.epochFrom = now
 	}
@@ -303,7 +310,7 @@ const (
 	forAttempt   // record a failed attempt to fail back, or a retry
 	forHeartbeat // show that an import is still running
 	forImported  // finish an import (F3)
-	forMember    // advertise this node's address
+	forMember    // change the members in fallback mode
 )
 
 func (w writePurpose) entersFallback() bool { return w == forTakeover || w == forHandover }
@@ -444,7 +451,7 @@ func (m *Machine) Version() arbiter.Version {
 	return m.r.version
 }
 
-// Err returns an error matching ErrForeign, ErrRemoved, arbiter.ErrDamaged, leases.ErrUnreadable or
+// Err returns an error matching ErrForeign, ErrRemoved, ErrMemberKind, arbiter.ErrDamaged, leases.ErrUnreadable or
 // version.ErrLevel while this node cannot use the root register. It then writes nothing.
 func (m *Machine) Err() error { return m.rootErr }
 

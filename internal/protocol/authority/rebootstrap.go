@@ -19,7 +19,9 @@ func (m *Machine) groupAbandoned(now clock.Instant) bool {
 	}
 	// Time in a partition does not count, so that the group can elect a leader when it heals.
 	partitioned := m.on(rules.RebootstrapWaits) && slices.ContainsFunc(m.absent, (*absentPeer).alive)
-	if partitioned || m.leaderlessSince > now {
+	// The short turns of ephemeral members would all be over when an obstacle ends.
+	blocked := m.r.root.Ephemeral && m.rebootstrapObstacle() != ""
+	if partitioned || blocked || m.leaderlessSince > now {
 		m.leaderlessSince = now
 	}
 	if m.forcedRebootstraps > 0 {
@@ -29,7 +31,13 @@ func (m *Machine) groupAbandoned(now clock.Instant) bool {
 	if !m.on(rules.RebootstrapOrder) && rank > 1 {
 		return false
 	}
-	return now.Sub(m.leaderlessSince) >= time.Duration(rank)*m.cfg.RebootstrapAfter
+
+	turn := m.cfg.RebootstrapAfter
+	if m.r.root.Ephemeral { // no dead voter will return with its log
+		turn = min(turn, m.durations.ElectionWait)
+	}
+
+	return now.Sub(m.leaderlessSince) >= time.Duration(rank)*turn
 }
 
 // rank returns this node's position, from 1, among the names of the live nodes.
@@ -69,7 +77,7 @@ func (m *Machine) rebootstrapObstacle() string {
 		}
 		return "checking the heartbeats of unreachable members: " + strings.Join(names, ", ")
 	}
-	if len(m.node.Alive) < 2 && !slices.Equal(root.Candidates, []string{m.cfg.Name}) {
+	if !root.Ephemeral && len(m.node.Alive) < 2 && !slices.Equal(root.Candidates, []string{m.cfg.Name}) {
 		return "no other member is reachable"
 	}
 	return ""
@@ -101,7 +109,9 @@ func (m *Machine) mayReplaceGroup() bool {
 	if !m.on(rules.RebootstrapRecheck) || m.forcedRebootstraps > 0 {
 		return true
 	}
-	return !slices.ContainsFunc(m.absent, func(p *absentPeer) bool { return !p.dead() || p.readAt < m.formedAt })
+	return !slices.ContainsFunc(m.absent, func(p *absentPeer) bool {
+		return !p.unlisted && (!p.dead() || p.readAt < m.formedAt)
+	})
 }
 
 // ForceRebootstrap lets this node replace a leaderless group at once, even if that excludes live

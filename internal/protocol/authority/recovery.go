@@ -14,7 +14,7 @@ const RecoveryEpochs = 1 << 10
 func (r *Root) Recovered(group leases.ID, now time.Time) Root {
 	next := Root{
 		Cluster: r.Cluster, Params: r.Params, ProofKey: r.ProofKey, Mode: Raft, Group: group,
-		Owner: Owner{Node: "operator"},
+		Owner: Owner{Node: "operator"}, Ephemeral: r.Ephemeral,
 		Epoch: r.Epoch + RecoveryEpochs, RaftEpoch: r.Epoch + RecoveryEpochs,
 		Candidates: r.Candidates, Members: r.Members, Removed: r.Removed, CeilingMs: r.CeilingMs, Level: r.Level,
 	}

@@ -50,10 +50,13 @@ type Root struct {
 
 	Failback FailbackState `json:"failback,omitzero"`
 
+	// Ephemeral is set by the bootstrap, and never changes (section 7b).
+	Ephemeral bool `json:"ephemeral,omitempty"`
+
 	// Level is the feature level of the cluster. It never falls.
 	Level uint32 `json:"level,omitempty"`
 
-	// Removed holds the server IDs of the members that operators removed last, oldest first (H3).
+	// Removed holds the server IDs of the members that were removed last, oldest first (H3).
 	Removed []string `json:"removed,omitempty"`
 
 	// RunsLost is the epoch of the last recovery, which may have lost run records, or 0 (O5).
@@ -133,6 +136,7 @@ type Member struct {
 	ServerID string `json:"server_id"`
 	Address  string `json:"address"`
 	Site     string `json:"site,omitempty"`
+	Slot     int    `json:"slot,omitempty"` // from 1 for an ephemeral member; see Root.RegisterName
 }
 
 // Transition is one change of mode or epoch.
@@ -183,6 +187,35 @@ func (r *Root) recordTransition(node string, reason Reason, at time.Time) {
 	h := append(slices.Clone(r.History),
 		Transition{Epoch: r.Epoch, Mode: r.Mode, Node: node, Reason: reason, At: at.UTC().Truncate(time.Millisecond)})
 	r.History = h[max(len(h)-maxHistory, 0):]
+}
+
+// Member returns the member with the given name, or false if there is none.
+func (r *Root) Member(name string) (Member, bool) {
+	for _, m := range r.Members {
+		if m.Name == name {
+			return m, true
+		}
+	}
+
+	return Member{}, false
+}
+
+// Lists reports whether a member has the given name.
+func (r *Root) Lists(name string) bool {
+	_, listed := r.Member(name)
+	return listed
+}
+
+// remove records the removal of servers, and drops all members whose removal is recorded.
+func (r *Root) remove(ids []string) {
+	for _, id := range ids {
+		if !slices.Contains(r.Removed, id) {
+			r.Removed = append(r.Removed, id)
+		}
+	}
+
+	r.Members = slices.DeleteFunc(r.Members, func(m Member) bool { return slices.Contains(r.Removed, m.ServerID) })
+	r.Removed = r.Removed[max(len(r.Removed)-maxRemoved, 0):]
 }
 
 // nodes returns the names of the candidates and members. A name may appear twice.

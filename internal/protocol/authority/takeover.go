@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
 )
@@ -20,7 +21,8 @@ func (m *Machine) mayTakeOver(now clock.Instant) bool {
 	case m.on(rules.Forced) && root.Mode == Raft && m.force != nil:
 		return true // an operator can use any node (V4)
 	case root.Mode == Raft:
-		return !m.leaderMayServe(now) && slices.Contains(root.Candidates, m.cfg.Name)
+		eligible := slices.Contains(root.Candidates, m.cfg.Name) || m.awaitsPromiseLimit()
+		return eligible && !m.leaderMayServe(now)
 	case root.Mode == Importing:
 		// No window is open during an import, so any node may take over (V3).
 		eligible := m.on(rules.ImportingTakeover) || slices.Contains(root.Candidates, m.cfg.Name)
@@ -46,6 +48,11 @@ func (m *Machine) quorumLost() bool {
 // takeoverDelay returns how much longer than T1 and T2 require a takeover waits. An election or an import may
 // outlast the authority lease, and a forced takeover needs time to notice a live leader (V33).
 func (m *Machine) takeoverDelay() time.Duration {
+	// Only this delay is needed for safety (E2).
+	if m.awaitsPromiseLimit() && m.on(rules.TakeoverLimitWait) {
+		return leases.AddDrift(m.r.root.Params.PromiseLimit()) - leases.AddDrift(m.lease())
+	}
+
 	urgent := m.r.root.Mode == Raft && m.quorumLost() && m.force == nil
 	if urgent || !m.on(rules.TakeoverElection) {
 		return 0
@@ -58,6 +65,16 @@ func (m *Machine) AwaitsTakeover(now clock.Instant) bool {
 	missedWrite := m.r.root.Mode == Raft && m.unchangedTo.Sub(m.unchangedFrom) > m.durations.RootWriteInterval
 	leaderLost := missedWrite && m.quorumLost() && m.ArbiterReachable(now)
 	return (leaderLost || m.leaderStalled(now)) && m.mayTakeOver(now)
+}
+
+// CandidatesDead reports whether the leader has stopped writing, and every takeover candidate is dead (H1).
+func (m *Machine) CandidatesDead(now clock.Instant) bool {
+	mayBeAlive := func(name string) bool {
+		p := m.absent.find(name)
+		return p == nil || !p.dead()
+	}
+
+	return m.leaderStalled(now) && !slices.ContainsFunc(m.r.root.Candidates, mayBeAlive)
 }
 
 // leaderUnstable reports whether a takeover is becoming due although an election has come since the last write.

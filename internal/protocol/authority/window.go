@@ -148,6 +148,9 @@ func (m *Machine) nextRoot() (next Root, urgent bool) {
 	if m.recordMembers(&next); !slices.Equal(next.Removed, root.Removed) {
 		urgent = true
 	}
+	if root.Ephemeral && !slices.Equal(next.Members, root.Members) {
+		urgent = true // a new member is not ready until it is listed
+	}
 	if c := m.node.Ceiling; c > root.Ceiling() {
 		next.CeilingMs, urgent = c.Milliseconds(), true
 	} else if m.on(rules.CeilingFollows) && 0 < c && c < root.Ceiling() {
@@ -192,6 +195,7 @@ func (m *Machine) windowWritten(s *Swap, now clock.Instant) {
 		return
 	}
 	l.lastWrite, l.unconfirmed = s.From+1, false
+	l.lastWriteSent = s.sent
 	l.candidates = setOf(s.root.Candidates)
 	if f := m.inflight; f != nil && f.purpose == forWindow {
 		m.requirePromises(f.root.Candidates)
@@ -239,6 +243,9 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 // have one.
 func (m *Machine) inherit(now clock.Instant) *Inheritance {
 	l, root := m.leader, &m.r.root
+	if root.Ephemeral {
+		return nil // the promise limit counts from a write (E1)
+	}
 	if !m.on(rules.WindowInherited) || m.HandingOver() || m.node.Epoch != root.Epoch || root.Owner.Term > l.term {
 		return nil
 	}
@@ -294,5 +301,6 @@ func (m *Machine) Promised(now clock.Instant, p Promise, name string, promised, 
 	}
 
 	l.nextPoll = l.poll.sent.Add(m.promiseInterval())
-	m.extend(l.poll.sent.Add(leases.SubDrift(m.lease())), now, ByUnanimity)
+	until := l.poll.sent.Add(leases.SubDrift(m.lease()))
+	m.extend(m.limitPromisedWindow(until), now, ByUnanimity)
 }

@@ -26,7 +26,8 @@ type Recovery struct {
 	// Copies are root registers from the stores and from members' snapshots. The newest valid one is used.
 	Copies []arbiter.Register
 	// Known is what the operator knows. Its epoch and TTL ceiling are lower limits for the recorded
-	// ones. The rest is used if there is no copy, provided that it has a cluster ID, an epoch and candidates.
+	// ones. The rest is used if there is no copy, provided that it has a cluster ID, an epoch, and
+	// candidates or ephemeral members.
 	Known authority.Root
 	Rules rules.Set
 
@@ -51,7 +52,11 @@ func (r *Recovery) newest() (last authority.Root, _ error) {
 	}
 	if last.Claimed() {
 		return last, nil
-	} else if last = r.Known; last.Cluster.IsZero() || last.Epoch == 0 || len(last.Candidates) == 0 {
+	}
+
+	last = r.Known
+	allowsTakeover := last.Ephemeral || len(last.Candidates) > 0
+	if last.Cluster.IsZero() || last.Epoch == 0 || !allowsTakeover {
 		return last, ErrNoRecord
 	}
 	last.ProofKey = proof.NewKey()

@@ -164,7 +164,7 @@ func (c corrupt) CompareAndSwap(ctx context.Context, key string, from arbiter.Ve
 }
 
 func TestDamagedHeartbeatNeedsNoRecovery(t *testing.T) {
-	table, key := arbiter.NewMemory(), authority.HeartbeatKey("n1")
+	table, key := arbiter.NewMemory(), new(authority.Root).HeartbeatKey("n1")
 	want(t, table.CompareAndSwap(t.Context(), key, 0, arbiter.Write{Version: 7}), nil)
 	s := newStore(corrupt{table, &arbiter.DamagedError{Key: key, Version: 7}})
 	if reg, err := s.Load(t.Context(), key); err != nil || reg.Version != 7 {

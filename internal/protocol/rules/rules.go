@@ -53,6 +53,14 @@ const (
 	TakeoverElection
 	// TakeoverQuorumLost: a node that has lost its quorum waits for no leader or election (V34).
 	TakeoverQuorumLost
+	// TakeoverAnyNode: with ephemeral members, a node that is no candidate may take over (E2, V36).
+	TakeoverAnyNode
+	// TakeoverLimitWait: such a node waits until R was unchanged for the promise limit (E2, S101).
+	TakeoverLimitWait
+	// PromiseLimit: promises of ephemeral members extend a window only for a limited time (E1, S100).
+	PromiseLimit
+	// VerdictsReset: only reads under the current mode and owner show that an ephemeral member is dead (E4, V37).
+	VerdictsReset
 	// PromiseTerm: a node promises only to its leader in its current term (W1 a).
 	PromiseTerm
 	// PromiseRootMatches: no promise if R shows another mode, group or a later epoch (W1 b, S1).

@@ -40,7 +40,7 @@ type Directory struct {
 	self    string     // this node's server ID
 	entries map[string]Peer
 	conns   map[string]*grpc.ClientConn // for the peer service, by address
-	forward map[string]*transport.Conn  // for client requests, by address; nil after StopForwarding
+	forward map[string]*forwardConn     // for client requests, by address; nil after StopForwarding
 }
 
 // Peer is what this node knows about another member.
@@ -83,7 +83,7 @@ type Peer struct {
 func New(cfg Config) *Directory {
 	return &Directory{
 		cfg: cfg, duplicates: newDuplicateDetector(cfg.ProbeInterval),
-		entries: map[string]Peer{}, conns: map[string]*grpc.ClientConn{}, forward: map[string]*transport.Conn{},
+		entries: map[string]Peer{}, conns: map[string]*grpc.ClientConn{}, forward: map[string]*forwardConn{},
 	}
 }
 
@@ -124,7 +124,7 @@ func (d *Directory) RecordContact(n *peerv1.Node, change func(*Peer)) {
 		e.Gossip, e.Release = n.GetGossip(), n.GetRelease()
 		e.MaxLevel, e.AcceptedLevel, e.Level = n.GetMaxLevel(), n.GetAcceptedLevel(), n.GetLevel()
 		e.Stopping = n.GetStopping()
-		e.Leaving = n.GetLeaving()
+		e.Leaving = e.Leaving || n.GetLeaving() // an earlier message may arrive late
 	}
 	e.LastContact = d.cfg.Clock.Now()
 	e.ProbeFailed = false
@@ -135,13 +135,14 @@ func (d *Directory) RecordContact(n *peerv1.Node, change func(*Peer)) {
 	d.closeUnused(before)
 }
 
-// RecordFailedProbe records that no server has responded at address.
-func (d *Directory) RecordFailedProbe(address string) {
+// RecordProbe records a failed probe for every server at address, except for those with the name of the responder.
+// That is empty if there was no response.
+func (d *Directory) RecordProbe(address, responder string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
 	for id, e := range d.entries {
-		if e.Address == address {
+		if e.Address == address && e.Name != responder {
 			e.ProbeFailed = true
 			d.entries[id] = e
 		}
@@ -162,8 +163,12 @@ func (d *Directory) Get(id string) (Peer, bool) {
 	return e, ok
 }
 
-// Forget deletes the entries that match.
+// Forget deletes the entries that match, and closes the connections that are no longer needed.
 func (d *Directory) Forget(match func(Peer) bool) {
+	for _, conn := range d.takeUnusedForwardConns() {
+		_ = conn.Close()
+	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for id, e := range d.entries {
@@ -176,15 +181,21 @@ func (d *Directory) Forget(match func(Peer) bool) {
 
 // closeUnused closes the connection to an address that no entry uses. The caller must hold mu.
 func (d *Directory) closeUnused(address string) {
-	for _, e := range d.entries {
-		if e.Address == address {
-			return
-		}
-	}
-	if conn := d.conns[address]; conn != nil {
+	if conn := d.conns[address]; conn != nil && !d.hasAddress(address) {
 		_ = conn.Close()
 		delete(d.conns, address)
 	}
+}
+
+// hasAddress reports whether an entry has the address. The caller must hold mu.
+func (d *Directory) hasAddress(address string) bool {
+	for _, e := range d.entries {
+		if e.Address == address {
+			return true
+		}
+	}
+
+	return false
 }
 
 // Alive returns a server's entry, and whether it was in contact recently.

@@ -5,10 +5,12 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"google.golang.org/grpc"
 
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
 	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
@@ -42,6 +44,34 @@ func (d *Directory) NewConn(address string) (*grpc.ClientConn, error) {
 	return transport.NewClientConn(address, d.cfg.TLS, d.cfg.Network)
 }
 
+// forwardIdleTime is far longer than a caller of Forward needs to start its call.
+const forwardIdleTime = time.Minute
+
+// forwardConn is a connection that Forward has returned.
+type forwardConn struct {
+	*transport.Conn
+	requestedAt clock.Instant // guarded by Directory.mu
+}
+
+// takeUnusedForwardConns removes the idle connections to former members. The caller must close them. One that has
+// followed a redirect may be in use long after its member has left.
+func (d *Directory) takeUnusedForwardConns() (unused []*forwardConn) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	for address, conn := range d.forward {
+		requested := d.cfg.Clock.Now().Sub(conn.requestedAt) < forwardIdleTime
+		if requested || d.hasAddress(address) || !conn.Idle() {
+			continue
+		}
+
+		delete(d.forward, address)
+		unused = append(unused, conn)
+	}
+
+	return unused
+}
+
 // Forward returns a shared connection for client requests to a leader or delegate.
 func (d *Directory) Forward(address string) (*transport.Conn, error) {
 	d.mu.Lock()
@@ -50,7 +80,8 @@ func (d *Directory) Forward(address string) (*transport.Conn, error) {
 		return nil, leases.ErrClosed
 	}
 	if conn := d.forward[address]; conn != nil {
-		return conn, nil
+		conn.requestedAt = d.cfg.Clock.Now()
+		return conn.Conn, nil
 	}
 	conn, err := transport.Dial(transport.DialConfig{
 		Addrs: []string{address}, TLS: d.cfg.TLS, Network: d.cfg.Network, Log: d.cfg.Log, Direct: true,
@@ -58,7 +89,7 @@ func (d *Directory) Forward(address string) (*transport.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	d.forward[address] = conn
+	d.forward[address] = &forwardConn{Conn: conn, requestedAt: d.cfg.Clock.Now()}
 	return conn, nil
 }
 

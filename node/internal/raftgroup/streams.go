@@ -106,6 +106,10 @@ func (g *Group) CloseConns(ctx context.Context) error {
 	return await.Group(ctx, &s.open, "Raft connections")
 }
 
+// CloseIdleConns empties Raft's connection pool, which would otherwise keep those of removed servers forever.
+// Call it only on a leader, because incoming connections also close after their next request.
+func (g *Group) CloseIdleConns() { g.transport.CloseStreams() }
+
 func (s *streamLayer) closing() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

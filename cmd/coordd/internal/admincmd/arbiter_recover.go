@@ -63,6 +63,7 @@ until you run coordd job resume.`,
 	cli.EndFlagSection(fs, "Flags")
 	fs.Uint32Var(&o.known.Epoch, "last-epoch", 0, "highest epoch used so far: a recent token divided by 2^32")
 	fs.StringSliceVar(&o.known.Candidates, "members", nil, "the members' `names`")
+	fs.BoolVar(&o.known.Ephemeral, "ephemeral", false, "the members are ephemeral, so --members is not needed")
 	fs.StringVar(&o.cluster, "cluster-id", "", "the cluster's `ID`, as in coordd status -v or a client's file")
 	_ = fs.SetAnnotation("cluster-id", cli.NoEnvAnnotation, []string{}) // the flag exists
 	registerSettings(fs, &o.settings)

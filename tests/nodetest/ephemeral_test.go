@@ -1,0 +1,251 @@
+package nodetest
+
+import (
+	"context"
+	"errors"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/testing/race"
+	"github.com/coordd/coordd/node"
+	"github.com/coordd/coordd/vclock/checkpoints"
+)
+
+func TestEphemeralDeploysKeepService(t *testing.T) {
+	large(t)
+	t.Parallel()
+
+	deploys := map[string]func(d *deployment){
+		"rolling": func(d *deployment) {
+			for range 4 {
+				d.wantWithin("a start", d.add(1), 4*time.Second)
+				d.wantWithin("a stop", d.stop(d.replicas[0]), 4*time.Second)
+			}
+		},
+		"blue-green": func(d *deployment) {
+			for range 2 {
+				d.add(3)
+				d.wantWithin("a stop", d.stop(d.replicas[:3]...), 6*time.Second)
+			}
+		},
+		"scale": func(d *deployment) {
+			d.add(7)
+			d.wantWithin("a stop", d.stop(d.replicas[:8]...), 8*time.Second) // all voters
+			d.stop(d.leader())
+		},
+	}
+
+	for name, deploy := range deploys {
+		for _, sites := range [][]string{{""}, {"a", "b"}} {
+			t.Run(name+"/"+strings.Join(sites, "+"), func(t *testing.T) {
+				if name == "scale" {
+					race.SkipSlow(t)
+				}
+
+				explore(t, deployed(ephemeralConfig(sites...), 3, func(d *deployment) {
+					deploy(d)
+
+					if root := d.Root(); root.Epoch != 1 || len(root.Members) != len(d.replicas) {
+						d.Violationf("want epoch 1 and only the running members, got %+v", root)
+					}
+					d.wantService(time.Second)
+				}))
+			})
+		}
+	}
+}
+
+// waitForLostState checks that restores report the loss of all copies.
+func (d *deployment) waitForLostState() {
+	d.eventually("a restore reports lost state", func() bool {
+		return slices.ContainsFunc(d.failed(), func(err error) bool { return errors.Is(err, checkpoints.ErrStateLost) })
+	})
+}
+
+func TestEphemeralMembersServeAtOnceAfterAllHaveLeft(t *testing.T) {
+	explore(t, deployed(ephemeralConfig(""), 3, func(d *deployment) {
+		d.waitForSave()
+
+		remote := d.Client("remote", ClientConfig{Nodes: []int{0, 3, 4}})
+		held, err := remote.Acquire(context.Background(), "remote")
+		if err != nil {
+			d.t.Fatal(err)
+		}
+
+		for _, count := range []int{1, 2} { // the second time, the cluster is still in fallback mode
+			d.wantWithin("the stop", d.stop(d.replicas...), 5*time.Second)
+			if members := d.Root().Members; len(members) > 0 {
+				d.Violationf("members are left: %+v", members)
+			}
+
+			d.wantWithin("the start", d.add(count), 3*time.Second)
+		}
+
+		d.waitSettled()
+		d.waitForLostState()
+
+		time.Sleep(20 * time.Second)
+		d.expect("the remote client's lease", context.Cause(held.Context()), nil)
+	}))
+}
+
+func TestEphemeralMemberServesAfterAllHaveCrashed(t *testing.T) {
+	large(t)
+
+	explore(t, deployed(ephemeralConfig(""), 3, func(d *deployment) {
+		d.waitForSave()
+		d.kill(d.replicas...)
+
+		d.wantWithin("the start", d.add(1), 65*time.Second)
+		d.waitSettled()
+		d.waitForLostState()
+	}))
+}
+
+func TestEphemeralReplacementsReuseRegisters(t *testing.T) {
+	large(t)
+	race.SkipSlow(t)
+
+	explore(t, deployed(ephemeralConfig(""), 3, func(d *deployment) {
+		for range 5 {
+			d.kill(d.leader())
+			d.wantWithin("the start", d.add(1), 8*time.Second) // the removal takes longer
+			d.waitSettled()
+		}
+		d.wantService(6 * time.Second)
+
+		keys, err := d.arbiter.Keys(context.Background())
+		d.expect("listing the keys", err, nil)
+
+		own := regexp.MustCompile(`(heartbeat|scratch)/[^/]*$`)
+		keys = slices.DeleteFunc(keys, func(key string) bool { return !own.MatchString(key) })
+
+		reused := regexp.MustCompile(`/slot-[0-4]$`)
+		if len(keys) == 0 || slices.ContainsFunc(keys, func(key string) bool { return !reused.MatchString(key) }) {
+			d.Violationf("with at most four members at a time: got the registers %v", keys)
+		}
+	}))
+}
+
+func TestEphemeralClusterSurvivesItsLargerSite(t *testing.T) {
+	large(t)
+
+	explore(t, deployed(ephemeralConfig("a", "a", "a", "b", "b"), 5, func(d *deployment) {
+		d.kill(d.at("a")...)
+		d.wantService(6 * time.Second)
+	}))
+}
+
+func TestPartitionRemovesNoEphemeralMember(t *testing.T) {
+	large(t)
+	race.SkipSlow(t)
+	t.Parallel()
+
+	for mode, sites := range map[authority.Mode][]string{
+		authority.Fallback: {"a", "b", "a", "b"},
+		authority.Raft:     {"a", "b", "c"},
+	} {
+		t.Run(string(mode), func(t *testing.T) {
+			explore(t, deployed(ephemeralConfig(sites...), len(sites), func(d *deployment) {
+				before := d.Root().Members
+
+				d.PartitionSite("b")
+				time.Sleep(40 * time.Second)
+				d.WaitMode(mode)
+				d.heal()
+				d.waitSettled()
+
+				if after := d.Root().Members; !slices.Equal(before, after) {
+					d.Violationf("the members changed from %+v to %+v", before, after)
+				}
+			}))
+		})
+	}
+}
+
+func TestRemovedEphemeralMemberJoinsAgain(t *testing.T) {
+	large(t)
+
+	explore(t, deployed(ephemeralConfig(""), 3, func(d *deployment) {
+		paused := d.leader()
+		d.freeze(paused)
+		d.eventually("the paused member is removed", func() bool { return len(d.Root().Members) == 2 })
+
+		d.heal()
+		d.waitSettled()
+
+		// Its application must now be able to continue the job alone.
+		d.stop(slices.DeleteFunc(slices.Clone(d.replicas), func(r *replica) bool { return r == paused })...)
+		d.waitForSave()
+	}))
+}
+
+func TestEphemeralAndFixedMembersDoNotMix(t *testing.T) {
+	cfg := ephemeralConfig("")
+	cfg.Configure = func(c *node.Config) { c.Ephemeral = c.Name == "n1" }
+
+	explore(t, scenario{config: cfg, cost: 100, run: func(c *Cluster) {
+		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+		defer cancel()
+
+		c.Start(1)
+		c.expect("a fixed member", c.Node(1).WaitReady(ctx), authority.ErrMemberKind)
+	}})
+}
+
+// The faults overlap, so leases may end and restores may fail. The cluster must stay safe, and recover on its own.
+func TestEphemeralClusterUnderChurn(t *testing.T) {
+	large(t)
+	race.SkipSlow(t)
+
+	s := deployed(ephemeralConfig("a", "b"), 4, func(d *deployment) {
+		for range 12 {
+			d.disturb()
+			time.Sleep(d.between(0, 16*time.Second))
+		}
+
+		d.heal()
+		d.waitSettled()
+
+		_, saves := d.saved()
+		d.t.Logf("%d saves, %d failures, epoch %d", saves, len(d.failed()), d.Root().Epoch)
+	})
+	s.cost = 1
+	s.minCounts.Grants = 200
+
+	explore(t, s)
+}
+
+// disturb performs one random operation or fault.
+func (d *deployment) disturb() {
+	if len(d.replicas) < 3 {
+		d.start(1 + d.Rand.IntN(3))
+		return
+	}
+
+	others := d.replicas[1:]
+	victim := others[d.Rand.IntN(len(others))]
+
+	switch d.Rand.IntN(8) {
+	case 0:
+		d.heal() // a frozen process cannot stop
+		d.stop(others[d.Rand.IntN(len(others)):]...)
+	case 1, 2:
+		d.start(1)
+		d.Resume(d.replicas[0].host)
+		d.stop(d.replicas[0])
+	case 3:
+		d.kill(victim)
+		d.start(1)
+	case 4:
+		d.freeze(victim)
+	case 5:
+		d.PartitionSite("a")
+	default:
+		d.heal()
+	}
+}
