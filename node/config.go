@@ -196,8 +196,7 @@ func init() { nodehook.Set = func(c any, h nodehook.Hooks) { c.(*Config).hooks =
 var validName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}$`)
 
 // Validate fills in the defaults and returns all problems as joined *leases.InvalidError values. They
-// name each setting by its flag in coordd serve, such as --max-ttl for MaxTTL. An empty Value means that
-// the setting is required.
+// name fields, such as Config.MaxTTL. An empty Value means that the field is required.
 func (c *Config) Validate() error {
 	c.setDefaults()
 	var problems []error
@@ -205,102 +204,133 @@ func (c *Config) Validate() error {
 		problems = append(problems, &leases.InvalidError{Field: field, Value: value, Want: want})
 	}
 	if !validName.MatchString(c.Name) {
-		reject("--name", c.Name, "1 to 63 letters, digits, - and _")
+		reject("Config.Name", c.Name, "1 to 63 letters, digits, - and _")
 	}
 	if len(c.Site) > 63 {
-		reject("--site", c.Site[:63], "at most 63 bytes")
+		reject("Config.Site", c.Site[:63], "at most 63 bytes")
 	}
-	if (c.DataDir == "") != c.InMemory && c.hooks.Storage == nil {
-		reject("--data-dir", c.DataDir, "either a directory or, with an arbiter, --memory")
+	if c.Ephemeral {
+		c.validateEphemeral(reject)
+	} else if (c.DataDir == "") != c.InMemory && c.hooks.Storage == nil {
+		reject("Config.DataDir", c.DataDir, "either a directory or, with an arbiter, Config.InMemory")
 	}
 	c.validateListeners(reject)
 	c.validateAuthority(reject)
 	c.validateDomains(reject)
 	problems = append(problems, c.validateGossip()...)
 	for _, err := range []error{
-		c.Checkpoints.Validate(), c.Topics.Validate(), c.Topics.ValidateTotals(c.MaxTopics, c.MaxTopicBytes),
-		c.Journal.Validate(),
+		qualify("Config.Checkpoints.", c.Checkpoints.Validate()),
+		qualify("Config.Topics.", c.Topics.Validate()),
+		qualify("Config.", c.Topics.ValidateTotals(c.MaxTopics, c.MaxTopicBytes)),
+		qualify("Config.Journal.", c.Journal.Validate()),
 	} {
 		if err != nil {
 			problems = append(problems, err)
 		}
 	}
-	checkRange(reject, "--first-epoch", c.FirstEpoch, 1, tokens.MaxEpoch/2)
-	checkRange(reject, "--election-timeout", c.ElectionTimeout, MinElectionTimeout, MaxElectionTimeout)
-	checkMillis(reject, "--max-ttl", c.MaxTTL, leases.MinTTL, leases.MaxTTL)
+	checkRange(reject, "Config.FirstEpoch", c.FirstEpoch, 1, tokens.MaxEpoch/2)
+	checkRange(reject, "Config.ElectionTimeout", c.ElectionTimeout, MinElectionTimeout, MaxElectionTimeout)
+	checkMillis(reject, "Config.MaxTTL", c.MaxTTL, leases.MinTTL, leases.MaxTTL)
 	if len(c.Join) > maxJoin {
-		reject("--join", fmt.Sprintf("%d addresses", len(c.Join)), fmt.Sprintf("at most %d addresses", maxJoin))
+		reject("Config.Join", fmt.Sprintf("%d addresses", len(c.Join)), fmt.Sprintf("at most %d addresses", maxJoin))
 	}
 	for _, a := range c.Join {
 		if _, _, err := net.SplitHostPort(a); err != nil {
-			reject("--join", a, "host:port")
+			reject("Config.Join", a, "host:port")
 		}
 	}
 	if err := c.validateAdvertise(); err != nil {
 		problems = append(problems, err)
 	}
 	const maxAcquires = 10_000_000
-	checkRange(reject, "--max-inflight-acquires", c.MaxInflightAcquires, 1, maxAcquires)
-	checkRange(reject, "--max-waiters", c.MaxWaiters, 1, maxAcquires)
-	checkRange(reject, "--max-waiters-per-name", c.MaxWaitersPerName, 1, maxAcquires)
-	checkRange(reject, "--max-clients", c.MaxClients, 0, maxAcquires)
+	checkRange(reject, "Config.MaxInflightAcquires", c.MaxInflightAcquires, 1, maxAcquires)
+	checkRange(reject, "Config.MaxWaiters", c.MaxWaiters, 1, maxAcquires)
+	checkRange(reject, "Config.MaxWaitersPerName", c.MaxWaitersPerName, 1, maxAcquires)
+	checkRange(reject, "Config.MaxClients", c.MaxClients, 0, maxAcquires)
 	if c.Policy != nil && c.TLS == nil {
-		reject("--policy", "set", "TLS too, because plaintext has no identities; set --cert, --key and --ca")
+		reject("Config.Policy", "set", "TLS too, because plaintext has no identities; set Config.TLS")
 	}
 	if leaf := c.TLS.Status().Leaf; c.Policy.CheckRevoked(leaf) != nil {
-		reject("--cert", leaf.Subject.String(), "a certificate that is not in the revoked list of --policy")
+		reject("Config.TLS", leaf.Subject.String(), "a certificate that is not in the revoked list of Config.Policy")
 	}
 	return errors.Join(problems...)
 }
 
-func checkRange[T cmp.Ordered](reject func(field, value, want string), flag string, value, low, high T) {
-	if value < low || value > high {
-		reject(flag, fmt.Sprint(value), fmt.Sprintf("%v to %v", low, high))
+// qualify adds a prefix to the field that err names, if any.
+func qualify(prefix string, err error) error {
+	if invalid, ok := errors.AsType[*leases.InvalidError](err); ok {
+		invalid.Field = prefix + invalid.Field
+	}
+
+	return err
+}
+
+func (c *Config) validateEphemeral(reject func(field, value, want string)) {
+	if c.Arbiter == nil {
+		reject("Config.Arbiter", "", "the stores through which ephemeral members find each other")
+	}
+
+	if c.DataDir != "" {
+		reject("Config.DataDir", c.DataDir, "none with Config.Ephemeral, which keeps all state in memory")
+	}
+
+	if len(c.Join) > 0 {
+		reject("Config.Join", c.Join[0], "none with Config.Ephemeral, because members join through the arbiter")
+	}
+
+	if c.Bootstrap {
+		reject("Config.Bootstrap", "true", "false with Config.Ephemeral, because members bootstrap through the arbiter")
 	}
 }
 
-func checkMillis(reject func(field, value, want string), flag string, d, low, high time.Duration) {
+func checkRange[T cmp.Ordered](reject func(field, value, want string), field string, value, low, high T) {
+	if value < low || value > high {
+		reject(field, fmt.Sprint(value), fmt.Sprintf("%v to %v", low, high))
+	}
+}
+
+func checkMillis(reject func(field, value, want string), field string, d, low, high time.Duration) {
 	if d < low || d > high || d%time.Millisecond != 0 {
-		reject(flag, d.String(), fmt.Sprintf("%v to %v, in whole milliseconds", low, high))
+		reject(field, d.String(), fmt.Sprintf("%v to %v, in whole milliseconds", low, high))
 	}
 }
 
 func (c *Config) validateListeners(reject func(field, value, want string)) {
-	check := func(flag, addr string, needsTLS bool) {
+	check := func(field, addr string, needsTLS bool) {
 		if _, _, err := net.SplitHostPort(addr); err != nil {
-			reject(flag, addr, "host:port")
+			reject(field, addr, "host:port")
 		} else if needsTLS && c.TLS == nil && !c.Insecure && !loopback(addr) {
-			reject(flag, addr, "a loopback address while TLS is off; set --cert, --key and --ca, or pass --insecure")
+			reject(field, addr, "a loopback address while TLS is off; set Config.TLS, or set Config.Insecure")
 		}
 	}
-	check("--listen", c.Listen, c.Network == nil)
+	check("Config.Listen", c.Listen, c.Network == nil)
 	if c.HTTP != "" {
-		check("--http", c.HTTP, true)
+		check("Config.HTTP", c.HTTP, true)
 	}
 	if c.MetricsListen != "" {
-		check("--metrics", c.MetricsListen, false)
+		check("Config.MetricsListen", c.MetricsListen, false)
 	}
 }
 
 func (c *Config) validateAuthority(reject func(field, value, want string)) {
 	if c.RunRetention < runs.MinRetention || c.RunRetention > 10*365*24*time.Hour {
-		reject("--run-retention", c.RunRetention.String(), "1h to 87600h")
+		reject("Config.RunRetention", c.RunRetention.String(), "1h to 87600h")
 	}
 	if c.RebootstrapAfter < time.Second || c.RebootstrapAfter > time.Hour {
-		reject("--rebootstrap-after", c.RebootstrapAfter.String(), "1s to 1h")
+		reject("Config.RebootstrapAfter", c.RebootstrapAfter.String(), "1s to 1h")
 	}
 }
 
 func (c *Config) validateDomains(reject func(field, value, want string)) {
-	checkRange(reject, "--max-domains", c.MaxDomains, 1, 512) // each of a client's domains needs its own stream
+	checkRange(reject, "Config.MaxDomains", c.MaxDomains, 1, 512) // each of a client's domains needs its own stream
 	if ttl := c.MaxDelegatedTTL; ttl != c.MaxTTL &&
 		(ttl < leases.MinTTL || ttl > c.MaxTTL || ttl%time.Millisecond != 0) {
-		reject("--max-delegated-ttl", ttl.String(), fmt.Sprintf("%v to %v (--max-ttl), in whole milliseconds",
+		reject("Config.MaxDelegatedTTL", ttl.String(), fmt.Sprintf("%v to %v (Config.MaxTTL), in whole milliseconds",
 			leases.MinTTL, c.MaxTTL))
 	}
 	for _, domain := range slices.Sorted(maps.Keys(c.DomainSites)) {
 		if site := c.DomainSites[domain]; !leases.IsDomain(domain) || site == "" {
-			reject("--domain-site", domain+"="+site, "a domain and a site, as in @jobs=aws")
+			reject("Config.DomainSites", domain+"="+site, "a domain and a site, as in @jobs=aws")
 		}
 	}
 }
@@ -345,9 +375,9 @@ func (c *Config) validateAdvertise() error {
 	number, portErr := strconv.ParseUint(port, 10, 16)
 	switch {
 	case c.Advertise != "" && (portErr != nil || number == 0 || hostaddr.Wildcard(host)):
-		return &leases.InvalidError{Field: "--advertise", Value: c.Advertise, Want: want + ", not a wildcard or port 0"}
+		return &leases.InvalidError{Field: "Config.Advertise", Value: c.Advertise, Want: want + ", not a wildcard or port 0"}
 	case err == nil && hostaddr.Wildcard(host):
-		return &leases.InvalidError{Field: "--advertise", Want: want + ", because it listens on all interfaces"}
+		return &leases.InvalidError{Field: "Config.Advertise", Want: want + ", because it listens on all interfaces"}
 	case c.Advertise == "" && net.ParseIP(host) == nil:
 		host = "" // unknown until Start resolves Listen
 	}
@@ -386,7 +416,7 @@ func (c *Config) validateGossip() []error {
 	if c.Gossip == "" {
 		if c.GossipAdvertise != "" || c.GossipKeyring != "" || c.GossipWAN {
 			want := "the IP address and port to listen on, because other gossip options are set"
-			return []error{&leases.InvalidError{Field: "--gossip", Want: want}}
+			return []error{&leases.InvalidError{Field: "Config.Gossip", Want: want}}
 		}
 		return nil
 	}
@@ -394,7 +424,7 @@ func (c *Config) validateGossip() []error {
 	if c.GossipKeyring != "" {
 		keys, err := gossip.LoadKeyring(c.GossipKeyring)
 		if err != nil {
-			return []error{leases.Invalidf("--gossip-keyring", c.GossipKeyring, "a valid keyring file: %v", err)}
+			return []error{leases.Invalidf("Config.GossipKeyring", c.GossipKeyring, "a valid keyring file: %v", err)}
 		}
 		c.gossipKeys = keys
 	}

@@ -49,6 +49,7 @@ type listeners struct {
 	server      *server.Server  // for clients and members
 	service     *server.Service // backs the HTTP gateway
 	gateways    []*gateway.Server
+	handler     statusHandler
 	httpAddress string
 	socket      *grpc.Server // the admin socket; nil if disabled
 }
@@ -160,6 +161,7 @@ func (ls *listeners) closeService(ctx context.Context) error {
 
 // closeOperatorListeners closes the HTTP servers and the admin socket.
 func (ls *listeners) closeOperatorListeners(ctx context.Context) (err error) {
+	err = ls.handler.close(ctx)
 	for _, g := range ls.gateways {
 		err = errors.Join(err, g.Close(ctx))
 	}
@@ -276,6 +278,12 @@ func (ls *listeners) drills() drillv1.DrillServer {
 
 // listenHTTP starts the configured HTTP servers. The JSON API forwards lease requests to the leader.
 func (ls *listeners) listenHTTP(ctx context.Context) (err error) {
+	ls.service = server.NewService(server.ServiceConfig{
+		Backend: admission.Queued(ls.router, ls.router.recovery), TryRenew: ls.router.tryRenew,
+		Status: ls.reporter.statusAnywhere, RenewInterval: ls.backend.renewals.remoteInterval, Log: ls.log,
+	})
+	ls.handler.enable(ls.withMonitoring(gateway.Config{Cluster: ls.service, Runs: ls.service.Runs(ls.runs)}))
+
 	if ls.cfg.MetricsListen != "" {
 		if _, err := ls.startGateway(ctx, ls.cfg.MetricsListen, gateway.Config{MonitorOnly: true}); err != nil {
 			return err
@@ -284,10 +292,6 @@ func (ls *listeners) listenHTTP(ctx context.Context) (err error) {
 	if ls.cfg.HTTP == "" {
 		return nil
 	}
-	ls.service = server.NewService(server.ServiceConfig{
-		Backend: admission.Queued(ls.router, ls.router.recovery), TryRenew: ls.router.tryRenew,
-		Status: ls.reporter.statusAnywhere, RenewInterval: ls.backend.renewals.remoteInterval, Log: ls.log,
-	})
 	config := gateway.Config{
 		Cluster: ls.service, Checkpoints: ls.service.Checkpoints(ls.syncer.Checkpoints()),
 		Topics: ls.service.Topics(ls.syncer.Topics()), Runs: ls.service.Runs(ls.runs), Member: ls.cfg.Name,
@@ -300,18 +304,26 @@ func (ls *listeners) listenHTTP(ctx context.Context) (err error) {
 	return err
 }
 
-// startGateway adds the health checks and metrics to config, serves it, and returns the bound address.
+// withMonitoring adds the log, the health checks and the metrics to config.
+func (ls *listeners) withMonitoring(config gateway.Config) gateway.Config {
+	config.Log = ls.log
+	config.Ready, config.Health = ls.health.ready, ls.health.checks()
+
+	if g, ok := ls.cfg.Metrics.(prometheus.Gatherer); ok {
+		config.Metrics = metricsHandler(g)
+	}
+
+	return config
+}
+
+// startGateway serves config with monitoring, and returns the bound address.
 func (ls *listeners) startGateway(ctx context.Context, address string, config gateway.Config) (string, error) {
 	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", address)
 	if err != nil {
 		return "", fmt.Errorf("listen for HTTP on %s: %w", address, err)
 	}
-	config.Listener, config.Log = ls.gate.Listener(listener), ls.log
-	config.Ready, config.Health = ls.health.ready, ls.health.checks()
-	if g, ok := ls.cfg.Metrics.(prometheus.Gatherer); ok {
-		config.Metrics = metricsHandler(g)
-	}
-	server, err := gateway.New(config)
+	config.Listener = ls.gate.Listener(listener)
+	server, err := gateway.New(ls.withMonitoring(config))
 	if err != nil {
 		return "", errors.Join(err, listener.Close())
 	}

@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"net/http"
 
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -47,6 +48,13 @@ func (n *Node) Check(ctx context.Context, name string, token tokens.Token) (leas
 func (n *Node) Watch(ctx context.Context, prefix string, from leases.Position, on func(leases.Batch) error) error {
 	return n.router.Watch(ctx, prefix, from, on)
 }
+
+// Handler returns a read-only handler for the application's HTTP server. It serves /healthz, /healthz/NAME,
+// /readyz, the status page at /ui/, and /metrics if Config.Metrics is a prometheus.Gatherer. Use http.StripPrefix
+// to mount it under a prefix. Before Start and after Close, it responds with status 503.
+//
+// It checks no credentials, and Config.Policy does not apply: its callers see all members, leases and jobs.
+func (n *Node) Handler() http.Handler { return &n.listeners.handler }
 
 // Runs returns the cluster's run records. It is valid after Start.
 func (n *Node) Runs() runs.Backend { return n.runs }

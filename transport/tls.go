@@ -43,7 +43,7 @@ func (t *TLS) CheckMember(host string) error {
 	}
 	if err := checkMember(cert.Leaf, host); err != nil {
 		return &leases.InvalidError{
-			Field: "--cert", Value: t.pair.certFile,
+			Field: "Config.TLS", Value: t.pair.certFile,
 			Want: fmt.Sprintf("a member certificate for the advertised host (%v)", err),
 		}
 	}

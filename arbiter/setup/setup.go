@@ -34,25 +34,25 @@ func (s Settings) registers() map[string][]byte {
 	return all
 }
 
-// Validate returns a *leases.InvalidError, which names the setting by its flag in coordd arbiter init, or nil.
+// Validate returns a *leases.InvalidError, which names a field such as Settings.Lease, or nil.
 func (s Settings) Validate() error {
-	millis := func(flag string, d, low, high time.Duration) error {
+	millis := func(field string, d, low, high time.Duration) error {
 		if d != 0 && (d < low || d > high || d%time.Millisecond != 0) {
-			return leases.Invalidf(flag, d, "%v to %v, in whole milliseconds", low, high)
+			return leases.Invalidf(field, d, "%v to %v, in whole milliseconds", low, high)
 		}
 		return nil
 	}
-	number := func(flag string, n, low, high uint32) error {
+	number := func(field string, n, low, high uint32) error {
 		if n != 0 && (n < low || n > high) {
-			return leases.Invalidf(flag, n, "%d to %d", low, high)
+			return leases.Invalidf(field, n, "%d to %d", low, high)
 		}
 		return nil
 	}
 	return cmp.Or(
-		millis("--authority-lease", s.Lease, authority.MinLease, authority.MaxLease),
-		millis("--min-grace-period", s.MinGracePeriod, leases.MinTTL, leases.MaxTTL),
-		number("--shards", s.Shards.Count, 1, leases.MaxShards),
-		number("--shard-bytes", s.Shards.Bytes, leases.MinShardBytes, leases.MaxShardBytes))
+		millis("Settings.Lease", s.Lease, authority.MinLease, authority.MaxLease),
+		millis("Settings.MinGracePeriod", s.MinGracePeriod, leases.MinTTL, leases.MaxTTL),
+		number("Settings.Shards.Count", s.Shards.Count, 1, leases.MaxShards),
+		number("Settings.Shards.Bytes", s.Shards.Bytes, leases.MinShardBytes, leases.MaxShardBytes))
 }
 
 // Info describes an arbiter.
@@ -91,15 +91,15 @@ func Init(ctx context.Context, stores []replicated.Replica, s Settings, o replic
 // Match returns a *leases.InvalidError if a setting differs from that of an existing arbiter. Zero matches any value.
 func (s Settings) Match(found Settings) error {
 	return cmp.Or(
-		unchanged("--authority-lease", s.Lease, found.Lease),
-		unchanged("--min-grace-period", s.MinGracePeriod, found.MinGracePeriod),
-		unchanged("--shards", s.Shards.Count, found.Shards.Count),
-		unchanged("--shard-bytes", s.Shards.Bytes, found.Shards.Bytes))
+		unchanged("Settings.Lease", s.Lease, found.Lease),
+		unchanged("Settings.MinGracePeriod", s.MinGracePeriod, found.MinGracePeriod),
+		unchanged("Settings.Shards.Count", s.Shards.Count, found.Shards.Count),
+		unchanged("Settings.Shards.Bytes", s.Shards.Bytes, found.Shards.Bytes))
 }
 
-func unchanged[T time.Duration | uint32](flag string, wanted, found T) error {
+func unchanged[T time.Duration | uint32](field string, wanted, found T) error {
 	if wanted != 0 && found != 0 && wanted != found {
-		return leases.Invalidf(flag, wanted, "%v, because the arbiter exists and its settings cannot change", found)
+		return leases.Invalidf(field, wanted, "%v, because the arbiter exists and its settings cannot change", found)
 	}
 	return nil
 }

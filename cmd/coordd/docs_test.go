@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/testing/golden"
 )
 
@@ -91,7 +92,7 @@ func writeBlock(b *strings.Builder, language, text string) {
 
 func writeFlag(b *strings.Builder, f *pflag.Flag) {
 	value, usage := pflag.UnquoteUsage(f)
-	for _, env := range f.Annotations[cli.EnvAnnotation] {
+	for _, env := range f.Annotations[flagset.EnvAnnotation] {
 		usage, _, _ = strings.Cut(usage, " ["+env+"]")
 	}
 	flag := strings.TrimSpace("--" + f.Name + " " + value)

@@ -12,6 +12,8 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	fake "github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/internal/testing/ports"
@@ -22,11 +24,11 @@ func rootOf(table *fake.Table) fake.Item { return table.Get(authority.RootKey) }
 // editRoot replaces the root register's data, even while a member writes it.
 func editRoot(t *testing.T, at table, edit func([]byte) []byte) {
 	t.Helper()
-	store, err := (&cli.ArbiterFlags{URLs: cli.URLList{at.url()}}).Open(t.Context(), nil)
+	store, err := (&flagset.Arbiter{URLs: flagset.URLList{at.url()}}).Open(t.Context(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer cli.CloseStore(store)
+	defer storeurl.Close(store)
 	eventually(t, 20*time.Second, "the root register is replaced", func() bool {
 		reg, err := store.Load(t.Context(), authority.RootKey)
 		return err == nil && store.CompareAndSwap(t.Context(), authority.RootKey, reg.Version,

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/version"
 )
 
@@ -26,13 +27,13 @@ func TestEveryFlagHasEnv(t *testing.T) {
 				strings.HasPrefix(cmd.CommandPath(), "coordd job ") && f.Annotations[cli.NoEnvAnnotation] != nil ||
 				f.Name == "arbiter" && cmd.Name() == "dev" ||
 				f.Name == "cluster-id" && cmd.CommandPath() == "coordd arbiter recover" {
-				if len(f.Annotations[cli.EnvAnnotation]) > 0 || strings.Contains(f.Usage, name) {
+				if len(f.Annotations[flagset.EnvAnnotation]) > 0 || strings.Contains(f.Usage, name) {
 					t.Errorf("%s --%s: got %v and %q, want no variable",
 						cmd.CommandPath(), f.Name, f.Annotations, f.Usage)
 				}
 				return
 			}
-			if got := f.Annotations[cli.EnvAnnotation]; len(got) != 1 || got[0] != name {
+			if got := f.Annotations[flagset.EnvAnnotation]; len(got) != 1 || got[0] != name {
 				t.Errorf("%s --%s: got %v, want %s", cmd.CommandPath(), f.Name, got, name)
 			}
 			if regular := "COORDD_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_")); name != regular &&

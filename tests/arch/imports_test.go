@@ -84,7 +84,9 @@ var components = []struct{ packages, mayImport patterns }{
 		drills, apiTypes + drills + "transport/auth " +
 			"arbiter/replicated arbiter/setup client node transport transport/api/... internal/protocol/authority",
 	},
-	{"cmd/... examples/...", apiTypes + engines + drills + `cmd/... client node fsm leases/table
+	{"internal/config/...", apiTypes + "arbiter/... client node transport transport/auth internal/config/..."},
+	{"member", apiTypes + "client node internal/config/..."},
+	{"cmd/... examples/...", apiTypes + engines + drills + `cmd/... internal/config/... member client node fsm leases/table
 		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki`},
 }
 
@@ -103,11 +105,12 @@ var libraries = map[patterns]patterns{
 	"github.com/hashicorp/memberlist":              "node/internal/gossip",
 	"github.com/hashicorp/raft-boltdb/v2":          "node/internal/disk/boltstore",
 	"github.com/netresearch/go-cron":               "leases/runs",
-	"github.com/prometheus/...":                    "node/... cmd/... internal/state/runstore",
-	"github.com/KimMachineGun/automemlimit/...":    "cmd/coordd/internal/servecmd",
+	"github.com/prometheus/...":                    "node/... member cmd/... internal/state/runstore",
+	"github.com/KimMachineGun/automemlimit/...":    "cmd/coordd/internal/servecmd internal/config/memberconfig",
 	"go.uber.org/automaxprocs/...":                 "cmd/coordd/internal/servecmd",
-	"github.com/spf13/...":                         "cmd/...",
-	"go.yaml.in/...":                               "cmd/... client internal/configfile transport/auth",
+	"github.com/spf13/pflag":                       "cmd/... member internal/config/...",
+	"github.com/spf13/cobra/...":                   "cmd/...",
+	"go.yaml.in/...":                               "cmd/... client internal/config/... internal/configfile transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
 	"golang.org/x/...": "arbiter/replicated leases/clock internal/hostaddr internal/identity " +
 		"internal/protocol/registers " +
@@ -121,7 +124,9 @@ const testCode patterns = "tests/... internal/testing/... cmd/coordd/internal/lo
 
 func mayImport(pkg, path string) bool {
 	dir := strings.TrimPrefix(path, module+"/")
-	if patterns("internal/...").match(pkg) && patterns("client/... cmd/... node/... tests/...").match(dir) {
+	// memberconfig builds on node. It is internal only so that both member and cmd can use it.
+	lowLevel := patterns("internal/...").match(pkg) && pkg != "internal/config/memberconfig"
+	if lowLevel && patterns("client/... cmd/... node/... tests/...").match(dir) {
 		return false
 	}
 	if testCode.match(pkg) {
@@ -238,11 +243,11 @@ func TestClientAndItsTestsDoNotDependOnRaft(t *testing.T) {
 	}
 }
 
-func TestClientLinksNoStoreSDK(t *testing.T) {
-	deps := goList(t, "-deps", "./client")
+func TestClientAndNodeLinkNoStoreSDK(t *testing.T) {
+	deps := goList(t, "-deps", "./client", "./node")
 	for _, sdk := range []string{"github.com/aws/", "github.com/Azure", "github.com/jackc/"} {
 		if bytes.Contains(deps, []byte(sdk)) {
-			t.Errorf("client depends on %s", sdk)
+			t.Errorf("client or node depends on %s", sdk)
 		}
 	}
 }

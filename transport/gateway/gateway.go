@@ -109,13 +109,30 @@ func New(cfg Config) (*Server, error) {
 			return nil, &leases.InvalidError{Field: what, Value: "nil", Want: "a value"}
 		}
 	}
+
+	s, err := newServer(cfg)
+	if err != nil {
+		return nil, err
+	}
+
+	s.local = cfg.TLS == nil && onLoopback(cfg.Listener.Addr())
+	if cfg.TLS != nil {
+		// HTTP/1.1 only: on a shared HTTP/2 connection, waiting acquires could delay a renewal.
+		t := cfg.Authorizer.ServerTLS(cfg.TLS)
+		t.MinVersion, t.ClientAuth, t.NextProtos = tls.VersionTLS13, tls.VerifyClientCertIfGiven, []string{"http/1.1"}
+		s.cfg.Listener = admission.NewTLSListener(cfg.Listener, t)
+	}
+	s.cfg.Listener = headerListener{s.cfg.Listener, s.http.ErrorLog}
+
+	return s, nil
+}
+
+// newServer sets up everything but the listener.
+func newServer(cfg Config) (*Server, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	s := &Server{
-		cfg: cfg, local: cfg.TLS == nil && onLoopback(cfg.Listener.Addr()), pipe: bufconn.Listen(pipeSize),
-		closed: make(chan struct{}),
-	}
+	s := &Server{cfg: cfg, pipe: bufconn.Listen(pipeSize), closed: make(chan struct{})}
 	s.streams, s.endStreams = context.WithCancelCause(context.Background())
 	s.calls, s.endCalls = context.WithCancelCause(context.Background())
 	s.grpc = server.NewGRPC(cfg.Log, append(cfg.Authorizer.InternalOptions(), server.AuditJobs(cfg.Audit, true))...)
@@ -148,13 +165,6 @@ func New(cfg Config) (*Server, error) {
 		ConnState:                    trackHeader,
 		ErrorLog:                     log.New(errorLog{logqueue.Throttle(cfg.Log, 1, time.Second, nil)}, "", 0),
 	}
-	if cfg.TLS != nil {
-		// HTTP/1.1 only: on a shared HTTP/2 connection, waiting acquires could delay a renewal.
-		t := cfg.Authorizer.ServerTLS(cfg.TLS)
-		t.MinVersion, t.ClientAuth, t.NextProtos = tls.VersionTLS13, tls.VerifyClientCertIfGiven, []string{"http/1.1"}
-		s.cfg.Listener = admission.NewTLSListener(cfg.Listener, t)
-	}
-	s.cfg.Listener = headerListener{s.cfg.Listener, s.http.ErrorLog}
 	return s, nil
 }
 
@@ -218,7 +228,9 @@ func (s *Server) close() {
 	s.endCalls(server.ErrClosing)
 	s.shutdown()
 	s.http.Close()
-	s.cfg.Listener.Close() // in case Start was never called
+	if s.cfg.Listener != nil {
+		s.cfg.Listener.Close() // in case Start was never called
+	}
 	s.running.Wait()
 	s.conn.Close()
 	s.grpc.Stop()

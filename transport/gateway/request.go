@@ -24,8 +24,7 @@ import (
 
 // serve performs the HTTP-level checks and dispatches the request.
 func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
-	w.Header().Set("Cache-Control", "no-store")
-	w.Header().Set("X-Content-Type-Options", "nosniff")
+	setCommonHeaders(w)
 	ctx, cancel := context.WithCancelCause(r.Context())
 	defer cancel(nil)
 	control := http.NewResponseController(w)
@@ -97,6 +96,11 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	defer end()
 
 	route.dispatch(ctx, resp, r, body)
+}
+
+func setCommonHeaders(w http.ResponseWriter) {
+	w.Header().Set("Cache-Control", "no-store")
+	w.Header().Set("X-Content-Type-Options", "nosniff")
 }
 
 // dispatch passes a checked request to the handler that its headers select.

@@ -30,17 +30,17 @@ func DefaultLimits() Limits {
 
 // Validate returns a *leases.InvalidError if a limit is out of range.
 func (l Limits) Validate() error {
-	check := func(flag string, value, lo, hi uint64) error {
+	check := func(field string, value, lo, hi uint64) error {
 		if value < lo || value > hi {
-			return leases.Invalidf(flag, value, "%d to %d", lo, hi)
+			return leases.Invalidf(field, value, "%d to %d", lo, hi)
 		}
 		return nil
 	}
 	return cmp.Or(
-		check("--checkpoint-value-bytes", uint64(max(l.Value, 0)), 1, MaxValue),
-		check("--checkpoint-lease-bytes", l.Lease, uint64(max(l.Value, 0)), 1<<50),
-		check("--checkpoint-total-bytes", l.Total, l.Lease, 1<<50),
-		check("--checkpoint-siblings", uint64(max(l.Siblings, 0)), 1, MaxSiblings),
+		check("Value", uint64(max(l.Value, 0)), 1, MaxValue),
+		check("Lease", l.Lease, uint64(max(l.Value, 0)), 1<<50),
+		check("Total", l.Total, l.Lease, 1<<50),
+		check("Siblings", uint64(max(l.Siblings, 0)), 1, MaxSiblings),
 	)
 }
 

@@ -11,14 +11,14 @@ func TestLimitsRejectOutOfRangeValues(t *testing.T) {
 	if err := DefaultLimits().Validate(); err != nil {
 		t.Error(err)
 	}
-	for flag, mutate := range map[string][]func(*Limits){
-		"--checkpoint-value-bytes": {
+	for field, mutate := range map[string][]func(*Limits){
+		"Value": {
 			func(b *Limits) { b.Value = 0 }, func(b *Limits) { b.Value = -1 },
 			func(b *Limits) { b.Value = MaxValue + 1 },
 		},
-		"--checkpoint-lease-bytes": {func(b *Limits) { b.Lease = MaxValue - 1 }},
-		"--checkpoint-total-bytes": {func(b *Limits) { b.Total = b.Lease - 1 }, func(b *Limits) { b.Total = 1 << 60 }},
-		"--checkpoint-siblings": {
+		"Lease": {func(b *Limits) { b.Lease = MaxValue - 1 }},
+		"Total": {func(b *Limits) { b.Total = b.Lease - 1 }, func(b *Limits) { b.Total = 1 << 60 }},
+		"Siblings": {
 			func(b *Limits) { b.Siblings = 0 }, func(b *Limits) { b.Siblings = MaxSiblings + 1 },
 		},
 	} {
@@ -26,8 +26,8 @@ func TestLimitsRejectOutOfRangeValues(t *testing.T) {
 			b := DefaultLimits()
 			f(&b)
 			var invalid *leases.InvalidError
-			if err := b.Validate(); !errors.As(err, &invalid) || invalid.Field != flag {
-				t.Errorf("%s: %+v: got %v", flag, b, err)
+			if err := b.Validate(); !errors.As(err, &invalid) || invalid.Field != field {
+				t.Errorf("%s: %+v: got %v", field, b, err)
 			}
 		}
 	}

@@ -26,15 +26,6 @@ const (
 	DefaultTotal  = 512 << 20 // bytes
 )
 
-// Flags named in validation errors.
-const (
-	flagMessages = "--topic-messages"
-	flagBytes    = "--topic-bytes"
-	flagAge      = "--topic-age"
-	flagCount    = "--max-topics"
-	flagTotal    = "--topic-total-bytes"
-)
-
 // MinAge is the lowest allowed value of Limits.Age.
 const MinAge = time.Second
 
@@ -49,25 +40,25 @@ const (
 // message of MaxPayload bytes.
 func (l Limits) Validate() error {
 	if l.Age < MinAge || l.Age > maxAge {
-		return leases.Invalidf(flagAge, l.Age.String(), "%v to %v", MinAge, maxAge)
+		return leases.Invalidf("Age", l.Age.String(), "%v to %v", MinAge, maxAge)
 	}
 	return cmp.Or(
-		checkRange(flagMessages, uint64(max(l.Messages, 0)), 1, maxMessages),
-		checkRange(flagBytes, l.Bytes, 2*MaxPayload, maxBytes),
+		checkRange("Messages", uint64(max(l.Messages, 0)), 1, maxMessages),
+		checkRange("Bytes", l.Bytes, 2*MaxPayload, maxBytes),
 	)
 }
 
 // ValidateTotals validates the limits on topic count and total size, given the per-topic limits l.
 func (l Limits) ValidateTotals(topics int, bytes uint64) error {
 	return cmp.Or(
-		checkRange(flagCount, uint64(max(topics, 0)), 1, MaxTopicNames),
-		checkRange(flagTotal, bytes, l.Bytes, maxBytes),
+		checkRange("MaxTopics", uint64(max(topics, 0)), 1, MaxTopicNames),
+		checkRange("MaxTopicBytes", bytes, l.Bytes, maxBytes),
 	)
 }
 
-func checkRange(flag string, value, lo, hi uint64) error {
+func checkRange(field string, value, lo, hi uint64) error {
 	if value < lo || value > hi {
-		return leases.Invalidf(flag, value, "%d to %d", lo, hi)
+		return leases.Invalidf(field, value, "%d to %d", lo, hi)
 	}
 	return nil
 }

@@ -14,11 +14,11 @@ func TestLimitsRejectOutOfRangeValues(t *testing.T) {
 		t.Errorf("the defaults: got %v", err)
 	}
 	for field, change := range map[string]func(*Limits, *int, *uint64){
-		flagMessages: func(b *Limits, _ *int, _ *uint64) { b.Messages = -1 },
-		flagBytes:    func(b *Limits, _ *int, _ *uint64) { b.Bytes = MaxPayload },
-		flagAge:      func(b *Limits, _ *int, _ *uint64) { b.Age = time.Millisecond },
-		flagCount:    func(_ *Limits, topics *int, _ *uint64) { *topics = 1 << 20 },
-		flagTotal:    func(b *Limits, _ *int, total *uint64) { *total = b.Bytes - 1 },
+		"Messages":      func(b *Limits, _ *int, _ *uint64) { b.Messages = -1 },
+		"Bytes":         func(b *Limits, _ *int, _ *uint64) { b.Bytes = MaxPayload },
+		"Age":           func(b *Limits, _ *int, _ *uint64) { b.Age = time.Millisecond },
+		"MaxTopics":     func(_ *Limits, topics *int, _ *uint64) { *topics = 1 << 20 },
+		"MaxTopicBytes": func(b *Limits, _ *int, total *uint64) { *total = b.Bytes - 1 },
 	} {
 		b, topics, total := DefaultLimits(), DefaultTopics, uint64(DefaultTotal)
 		change(&b, &topics, &total)

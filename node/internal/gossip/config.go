@@ -67,13 +67,13 @@ func (c *Config) validate() error {
 		reject("cluster", "", "a cluster ID")
 	}
 	if !validName(c.Name) {
-		reject("--name", c.Name, fmt.Sprintf("1 to %d bytes of printable UTF-8 without spaces or slashes", maxName))
+		reject("Config.Name", c.Name, fmt.Sprintf("1 to %d bytes of printable UTF-8 without spaces or slashes", maxName))
 	}
 	if !printable(c.Site, maxSite) {
-		reject("--site", c.Site, fmt.Sprintf("at most %d bytes of printable UTF-8", maxSite))
+		reject("Config.Site", c.Site, fmt.Sprintf("at most %d bytes of printable UTF-8", maxSite))
 	}
 	if !validAddress(c.Address) {
-		reject("--advertise", c.Address, fmt.Sprintf("host:port of at most %d bytes", maxAddress))
+		reject("Config.Advertise", c.Address, fmt.Sprintf("host:port of at most %d bytes", maxAddress))
 	}
 	if !printable(c.ServerID, maxServerID) {
 		reject("server ID", c.ServerID, fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID))
@@ -85,25 +85,25 @@ func (c *Config) validate() error {
 func (c *Config) validateNetwork(reject func(field, value, want string)) {
 	bind, err := netip.ParseAddrPort(c.Bind)
 	if err != nil || bind.Addr().Zone() != "" {
-		reject("--gossip", c.Bind, "an IP address without a zone, and a port")
+		reject("Config.Gossip", c.Bind, "an IP address without a zone, and a port")
 		return
 	}
 	local := bind.Addr().Unmap().IsLoopback()
 	if c.Advertise == "" && hostaddr.Wildcard(bind.Addr().String()) {
-		reject("--gossip-advertise",
+		reject("Config.GossipAdvertise",
 			"", "a host:port that other members can reach, because this member listens on every address")
 	}
 	if c.Advertise != "" {
 		host, port, err := net.SplitHostPort(c.Advertise)
 		if _, bad := strconv.ParseUint(port, 10, 16); err != nil || bad != nil || hostaddr.Wildcard(host) {
-			reject("--gossip-advertise", c.Advertise, "a host:port that other members can reach, not a wildcard")
+			reject("Config.GossipAdvertise", c.Advertise, "a host:port that other members can reach, not a wildcard")
 		}
 		ip, err := netip.ParseAddr(host)
 		local = local && err == nil && ip.IsLoopback()
 	}
 	if c.Keyring == nil && !c.Insecure && !local {
-		reject("--gossip", c.Bind,
-			"a loopback address, --gossip-keyring, or --insecure (which lets anyone impersonate a member)")
+		reject("Config.Gossip", c.Bind,
+			"a loopback address, Config.GossipKeyring, or Config.Insecure (which lets anyone impersonate a member)")
 	}
 }
 

@@ -17,6 +17,8 @@ import (
 	"github.com/coordd/coordd/arbiter/check"
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/protocol/timing"
@@ -39,7 +41,7 @@ var replicatedLimits = check.Limits{
 
 func newArbiterCheck() *cobra.Command {
 	var (
-		store cli.ArbiterFlags
+		store flagset.Arbiter
 		out   cli.Output
 	)
 	cmd := &cobra.Command{
@@ -57,7 +59,7 @@ that no root register or shard is lost. Run it on every member's machine.`,
 			if err != nil {
 				return err
 			}
-			defer cli.CloseReplicas(replicas)
+			defer storeurl.CloseAll(replicas)
 			return printReport(cmd.OutOrStdout(), out, CheckStores(cmd.Context(), replicas, store.ID))
 		},
 	}

@@ -13,6 +13,8 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
@@ -88,11 +90,11 @@ func (s *fakeStores) init() (v initView) {
 func (s *fakeStores) claim() (v initView, file string) {
 	s.t.Helper()
 	v = s.init()
-	store, err := (&cli.ArbiterFlags{URLs: s.urls}).Open(s.t.Context(), nil)
+	store, err := (&flagset.Arbiter{URLs: s.urls}).Open(s.t.Context(), nil)
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	defer cli.CloseStore(store)
+	defer storeurl.Close(store)
 	defer store.(interface{ Wait() }).Wait() // for the slowest table
 	(&testArbiter{s.t, store, v.Cluster}).root(nil)
 	reg, err := store.Load(s.t.Context(), authority.RootKey)
@@ -187,7 +189,7 @@ func TestArbiterRecoverUnreadableRecord(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer cli.CloseStore(r.Store)
+	defer storeurl.Close(r.Store)
 	(&testArbiter{t: t, store: r.Store}).write(authority.RootKey, []byte("not a record"))
 	s.run(cli.ExitUnavailable, "coordd arbiter recover", "show")
 	s.run(0, "Done.", "recover --yes --arbiter-id", v.ID, file)

@@ -11,13 +11,15 @@ import (
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 )
 
 func newArbiterInit() *cobra.Command {
 	var (
-		store    cli.ArbiterFlags
+		store    flagset.Arbiter
 		settings setup.Settings
 		out      cli.Output
 	)
@@ -41,7 +43,7 @@ of data, use coordd arbiter recover.`,
 			if err != nil {
 				return err
 			}
-			defer cli.CloseReplicas(stores)
+			defer storeurl.CloseAll(stores)
 			var view initView
 			info, err := initArbiter(cmd.Context(), stores, settings, view.options(cmd.ErrOrStderr(), store.ID))
 			if err != nil {
@@ -78,7 +80,7 @@ func initArbiter(
 	if err == nil {
 		info, err = setup.Init(ctx, stores, s, o)
 	}
-	return info, ChangeError(err)
+	return info, ChangeError(flagset.Flags.Rename(err))
 }
 
 // initView is the output of arbiter init.

@@ -17,13 +17,15 @@ import (
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
 	"github.com/coordd/coordd/leases"
 )
 
 type recoverOptions struct {
-	store            cli.ArbiterFlags
+	store            flagset.Arbiter
 	known            authority.Root
 	settings         setup.Settings
 	cluster, dataDir string
@@ -60,14 +62,14 @@ until you run coordd job resume.`,
 	fs.BoolVar(&o.check, "check", false, "show the plan without changing anything")
 	fs.BoolVarP(&o.yes, "yes", "y", false, "skip the confirmation")
 	o.out.Register(cmd)
-	cli.EndFlagSection(fs, "Flags")
+	flagset.EndSection(fs, "Flags")
 	fs.Uint32Var(&o.known.Epoch, "last-epoch", 0, "highest epoch used so far: a recent token divided by 2^32")
 	fs.StringSliceVar(&o.known.Candidates, "members", nil, "the members' `names`")
 	fs.BoolVar(&o.known.Ephemeral, "ephemeral", false, "the members are ephemeral, so --members is not needed")
 	fs.StringVar(&o.cluster, "cluster-id", "", "the cluster's `ID`, as in coordd status -v or a client's file")
 	_ = fs.SetAnnotation("cluster-id", cli.NoEnvAnnotation, []string{}) // the flag exists
 	registerSettings(fs, &o.settings)
-	cli.EndFlagSection(fs, "Without a copy")
+	flagset.EndSection(fs, "Without a copy")
 	return cmd
 }
 
@@ -83,7 +85,7 @@ func (o *recoverOptions) validate() error {
 	}
 	o.known.Params = authority.NewParams(o.settings.Lease, o.settings.MinGracePeriod, o.settings.Shards)
 	o.known.CeilingMs = o.maxTTL.Milliseconds()
-	return cmp.Or(o.settings.Validate(), o.store.RequireID())
+	return cmp.Or(flagset.Flags.Rename(o.settings.Validate()), o.store.RequireID())
 }
 
 func (o *recoverOptions) run(cmd *cobra.Command, files []string) error {
@@ -95,7 +97,7 @@ func (o *recoverOptions) run(cmd *cobra.Command, files []string) error {
 	if err != nil {
 		return err
 	}
-	defer cli.CloseReplicas(stores)
+	defer storeurl.CloseAll(stores)
 	r := registers.Recovery{Known: o.known}
 	if r.Copies, err = o.savedCopies(files); err != nil {
 		return err

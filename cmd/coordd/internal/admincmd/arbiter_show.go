@@ -14,6 +14,8 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
@@ -25,7 +27,7 @@ const maxConcurrentReads = 16
 
 func newArbiterShow() *cobra.Command {
 	var (
-		store cli.ArbiterFlags
+		store flagset.Arbiter
 		all   bool
 		out   cli.Output
 	)
@@ -43,7 +45,7 @@ arbiter. It changes nothing, and works while all members are down.`,
 			if err != nil {
 				return err
 			}
-			defer cli.CloseStore(table)
+			defer storeurl.Close(table)
 			view, err := inspect(cmd.Context(), table, all)
 			if err != nil {
 				return err

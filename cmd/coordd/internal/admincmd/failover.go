@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -27,7 +28,7 @@ func NewFailover() *cobra.Command {
 	var (
 		op    cli.AdminCall
 		force bool
-		to    = cli.Choice{Options: []string{ToFallback, ToRaft}}
+		to    = flagset.Choice{Options: []string{ToFallback, ToRaft}}
 	)
 	cmd := &cobra.Command{
 		Use:   "failover --to fallback|raft",

@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/testing/golden"
 	"github.com/coordd/coordd/leases"
@@ -302,7 +303,7 @@ func compare(t *testing.T, file string, code int, print func(io.Writer, cli.Outp
 		t.Run(filepath.Base(file)+"/"+format, func(t *testing.T) {
 			var (
 				b   bytes.Buffer
-				out = cli.Output{Format: cli.NewChoice("text", "json")}
+				out = cli.Output{Format: flagset.NewChoice("text", "json")}
 			)
 			if err := out.Format.Set(format); err != nil {
 				t.Fatal(err)

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
@@ -32,7 +33,7 @@ type AdminFlags struct {
 	OneMember        bool // the command acts on the member that it calls
 
 	dataDir, socket string
-	addrs           Addresses
+	addrs           flagset.Addresses
 	cluster         IDFlag
 	tls             CredentialFlags
 }
@@ -51,7 +52,7 @@ func (f *AdminFlags) Register(fs *pflag.FlagSet, timeout time.Duration) {
 
 // HasTarget reports whether the flags name a member.
 func (f *AdminFlags) HasTarget() bool {
-	return f.isLocal() || len(f.addrs) > 0 && f.tls.ca != ""
+	return f.isLocal() || len(f.addrs) > 0 && f.tls.CA != ""
 }
 
 func (f *AdminFlags) isLocal() bool { return f.dataDir != "" || f.socket != "" }
@@ -61,7 +62,7 @@ func (f *AdminFlags) dial() (conns []*grpc.ClientConn, err error) {
 	addrs, network := f.addrs, transport.TCP()
 	var tls *transport.TLS
 	if f.isLocal() {
-		addrs, network = Addresses{"coordd"},
+		addrs, network = flagset.Addresses{"coordd"},
 			unixSocket(cmp.Or(f.socket, filepath.Join(f.dataDir, node.AdminSocketName)))
 	} else if tls, err = f.tls.Load(); err != nil {
 		return nil, err

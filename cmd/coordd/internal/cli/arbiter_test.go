@@ -6,14 +6,17 @@ import (
 	"testing"
 
 	"github.com/spf13/cobra"
+
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/storeurl"
 )
 
 // listStores runs a command that prints the stores that its flags select.
 func listStores(t *testing.T, args ...string) (output string, code int) {
-	var store ArbiterFlags
+	var store flagset.Arbiter
 	cmd := &cobra.Command{Use: "list", Args: cobra.NoArgs, RunE: func(cmd *cobra.Command, _ []string) error {
 		replicas, err := store.Replicas(cmd.Context(), nil)
-		defer CloseReplicas(replicas)
+		defer storeurl.CloseAll(replicas)
 		for _, r := range replicas {
 			fmt.Fprintf(cmd.OutOrStdout(), "%s [%s]\n", r.Name, r.Site)
 		}

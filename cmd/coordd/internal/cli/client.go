@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
@@ -25,7 +26,7 @@ const DefaultAddr = client.DefaultAddr
 
 // ClientFlags holds the flags of commands that connect to a cluster.
 type ClientFlags struct {
-	Addrs   Addresses
+	Addrs   flagset.Addresses
 	Timeout time.Duration // limits the search for a serving node
 	cluster IDFlag
 	tls     CredentialFlags
@@ -34,7 +35,7 @@ type ClientFlags struct {
 const clusterFlag = "cluster-id"
 
 func (c *ClientFlags) Register(fs *pflag.FlagSet) {
-	c.Addrs = Addresses{DefaultAddr}
+	c.Addrs = flagset.Addresses{DefaultAddr}
 	fs.Var(&c.Addrs, "addr", "addresses of one or more members")
 	fs.Var(&c.cluster, clusterFlag, "use only this cluster (default: the first that responds)")
 	fs.DurationVar(&c.Timeout, "timeout", 15*time.Second, "time limit for reaching the cluster")
@@ -55,7 +56,7 @@ func (c *ClientFlags) Env() (env []string) {
 	export("addr", c.Addrs.String())
 	export(clusterFlag, c.cluster.String())
 	for flag, file := range map[string]string{
-		"cert": c.tls.cert, "key": c.tls.key, "ca": c.tls.ca, tokenFileFlag: c.tls.token,
+		"cert": c.tls.Cert, "key": c.tls.Key, "ca": c.tls.CA, tokenFileFlag: c.tls.token,
 	} {
 		if file != "" {
 			file, _ = filepath.Abs(file) // empty without a working directory
@@ -71,7 +72,7 @@ func (c *ClientFlags) Site() string {
 }
 
 // chosenCluster returns the only cluster to use at addrs, or zero.
-func chosenCluster(flag IDFlag, addrs Addresses) leases.ID {
+func chosenCluster(flag IDFlag, addrs flagset.Addresses) leases.ID {
 	return cmp.Or(leases.ID(flag), transport.JobCluster(addrs))
 }
 
@@ -176,33 +177,9 @@ func (c *ClientFlags) Call(ctx context.Context, call func(context.Context, *tran
 	return Retry(ctx, c.Timeout, "--timeout", func(ctx context.Context) error { return call(ctx, conn) })
 }
 
-// TLSFlags holds the flags for mutual TLS.
-type TLSFlags struct{ cert, key, ca string }
-
-func (f *TLSFlags) Register(fs *pflag.FlagSet) {
-	fs.StringVar(&f.cert, "cert", "", "PEM `file` with the certificate for mutual TLS")
-	fs.StringVar(&f.key, "key", "", "PEM `file` with the certificate's private key")
-	fs.StringVar(&f.ca, "ca", "", "PEM `file` with the trusted certificate authority")
-}
-
-// Load reads the files. It returns nil, for plaintext, if none of the flags is set.
-func (f *TLSFlags) Load() (*transport.TLS, error) {
-	if *f == (TLSFlags{}) {
-		return nil, nil
-	}
-	if f.cert == "" || f.key == "" || f.ca == "" {
-		return nil, Usagef("--cert, --key and --ca must be used together; omit all three for plaintext")
-	}
-	tls, err := transport.LoadTLS(f.cert, f.key, f.ca)
-	if err != nil {
-		return nil, Exit(ExitUsage, err)
-	}
-	return tls, nil
-}
-
 // CredentialFlags holds the flags with which a client authenticates: a certificate or a token.
 type CredentialFlags struct {
-	TLSFlags
+	flagset.TLS
 	token string
 	fs    *pflag.FlagSet
 }
@@ -211,7 +188,7 @@ const tokenFileFlag = "auth-token-file"
 
 func (f *CredentialFlags) Register(fs *pflag.FlagSet) {
 	f.fs = fs
-	f.TLSFlags.Register(fs)
+	f.TLS.Register(fs)
 	fs.StringVar(&f.token, tokenFileFlag, "", "`file` with an OIDC token to use instead of --cert and --key")
 }
 
@@ -219,23 +196,23 @@ func (f *CredentialFlags) Register(fs *pflag.FlagSet) {
 func (f *CredentialFlags) Load() (*transport.TLS, error) {
 	fromEnv := func(flag string) bool { return FromEnvOrFile(f.fs.Lookup(flag)) }
 	switch { // one kind of credentials on the command line overrides the other in the environment
-	case f.token == "" || f.cert == "" || fromEnv("cert") == fromEnv(tokenFileFlag):
+	case f.token == "" || f.Cert == "" || fromEnv("cert") == fromEnv(tokenFileFlag):
 	case fromEnv("cert"):
-		f.cert, f.key = "", ""
+		f.Cert, f.Key = "", ""
 	default:
 		f.token = ""
 	}
 	switch {
-	case f.token == "" && f.ca != "" && f.cert == "" && f.key == "":
+	case f.token == "" && f.CA != "" && f.Cert == "" && f.Key == "":
 		return nil, Usagef("--ca needs credentials: add --cert and --key, or --%s", tokenFileFlag)
 	case f.token == "":
-		return f.TLSFlags.Load()
-	case f.cert != "" || f.key != "":
+		return f.TLS.Load(flagset.Flags)
+	case f.Cert != "" || f.Key != "":
 		return nil, Usagef("--%s and --cert or --key are mutually exclusive; unset one", tokenFileFlag)
-	case f.ca == "":
+	case f.CA == "":
 		return nil, Usagef("--%s requires --ca, so that the token is sent only to members", tokenFileFlag)
 	}
-	tls, err := transport.LoadTokenTLS(f.token, f.ca)
+	tls, err := transport.LoadTokenTLS(f.token, f.CA)
 	if err != nil {
 		return nil, Exit(ExitUsage, err)
 	}

@@ -11,6 +11,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/logqueue"
 )
 
@@ -18,7 +20,7 @@ import (
 func Execute(ctx context.Context, root *cobra.Command, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	running := false
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
-		err := ApplyEnv(cmd.Flags())
+		err := flagset.ApplyEnv(cmd.Flags())
 		if err == nil {
 			err = applyConfig(cmd.Flags())
 		}
@@ -39,7 +41,7 @@ func Execute(ctx context.Context, root *cobra.Command, args []string, stdin io.R
 		if code == ExitUsage {
 			err = withSource(cmd.Flags(), err)
 		}
-		fmt.Fprintf(cmd.ErrOrStderr(), "coordd: %s\n", redact(explain(err)))
+		fmt.Fprintf(cmd.ErrOrStderr(), "coordd: %s\n", storeurl.Redact(explain(err)))
 	}
 	if queue, ok := cmd.ErrOrStderr().(*logqueue.Writer); ok {
 		queue.Flush(context.WithoutCancel(ctx))
@@ -99,7 +101,7 @@ func unknownCommand(root *cobra.Command, name string) error {
 	if strings.ContainsAny(name, "=:@") { // a connection string may hold a password
 		return errors.New("unknown command")
 	}
-	return fmt.Errorf("unknown command %q%s", name, DidYouMean(root.SuggestionsFor(name)))
+	return fmt.Errorf("unknown command %q%s", name, flagset.DidYouMean(root.SuggestionsFor(name)))
 }
 
 // withUsage replaces cobra's argument errors with ones that show the usage line.
@@ -121,33 +123,15 @@ func withUsage(check cobra.PositionalArgs) cobra.PositionalArgs {
 func FlagError(cmd *cobra.Command, err error) error {
 	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
 		return fmt.Errorf("invalid --%s %q: %s", invalid.GetFlag().Name, invalid.GetValue(),
-			ExpectedValue(invalid.GetFlag(), invalid.Unwrap()))
+			flagset.ExpectedValue(invalid.GetFlag(), invalid.Unwrap()))
 	}
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok || unknown.GetSpecifiedShortnames() != "" {
 		return err
 	}
-	suggestions := SimilarFlags(cmd.Flags(), unknown.GetSpecifiedName())
+	suggestions := flagset.Similar(cmd.Flags(), unknown.GetSpecifiedName())
 	for i := range suggestions {
 		suggestions[i] = "--" + suggestions[i]
 	}
-	return fmt.Errorf("%w%s", err, DidYouMean(suggestions))
-}
-
-// SimilarFlags returns the flag names that are close to name.
-func SimilarFlags(fs *pflag.FlagSet, name string) []string {
-	// Cobra only suggests commands, so present the flags as commands.
-	flags := &cobra.Command{SuggestionsMinimumDistance: 2}
-	fs.VisitAll(func(f *pflag.Flag) {
-		flags.AddCommand(&cobra.Command{Use: f.Name, Run: func(*cobra.Command, []string) {}})
-	})
-	return flags.SuggestionsFor(name)
-}
-
-// DidYouMean formats suggestions as a suffix for an error message.
-func DidYouMean(suggestions []string) string {
-	if len(suggestions) == 0 {
-		return ""
-	}
-	return "; did you mean " + strings.Join(suggestions, " or ") + "?"
+	return fmt.Errorf("%w%s", err, flagset.DidYouMean(suggestions))
 }

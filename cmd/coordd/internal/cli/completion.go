@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 )
@@ -34,7 +35,7 @@ func completeValues(cmd *cobra.Command) {
 	}
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		words := strings.Split(f.Value.Type(), "|")
-		if _, choice := f.Value.(*Choice); !choice {
+		if _, choice := f.Value.(*flagset.Choice); !choice {
 			words = words[1:] // the first word is a type, as in duration|forever
 		}
 		complete := cobra.FixedCompletions(words, cobra.ShellCompDirectiveNoFileComp)
@@ -114,7 +115,7 @@ func queryForCompletion(cmd *cobra.Command, fn func(context.Context, *transport.
 			_ = fs.Set(f.Name, given.Value.String())
 		}
 	})
-	_, _ = ApplyEnv(fs), applyConfig(fs)
+	_, _ = flagset.ApplyEnv(fs), applyConfig(fs)
 	c, err := conn.Dial()
 	if err != nil {
 		return

@@ -1,16 +1,13 @@
 package cli
 
 import (
-	"errors"
 	"fmt"
-	"net/url"
-	"regexp"
-	"strings"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/configfile"
 )
 
@@ -38,7 +35,7 @@ func addConfigFlag(cmd *cobra.Command) {
 	case fs.Lookup(ConfigFlag) != nil:
 	case fs.Lookup("ca") != nil:
 		fs.Var(c, ConfigFlag, "configuration `file` of a client or a member")
-		_ = fs.SetAnnotation(ConfigFlag, sectionAnnotation, fs.Lookup("ca").Annotations[sectionAnnotation]) // it exists
+		_ = fs.SetAnnotation(ConfigFlag, flagset.SectionAnnotation, fs.Lookup("ca").Annotations[flagset.SectionAnnotation]) // it exists
 	case c.arbiter || fs.Lookup("data-dir") != nil:
 		fs.Var(c, ConfigFlag, "configuration `file` of a member")
 	}
@@ -74,7 +71,7 @@ func applyConfig(fs *pflag.FlagSet) error {
 		if c.clientFile != "" {
 			text, err = file.ClientValue(flag, value)
 		} else if flag = c.memberFlag(file, flag, given); fs.Lookup(flag) != nil {
-			text, err = FlagText(file, fs.Lookup(flag), value)
+			text, err = flagset.FileValue(file, fs.Lookup(flag), value)
 		}
 		// In arbiter recover, --cluster-id sets the ID instead of checking it.
 		if err != nil || configfile.Overridden(flag, given) || flag == clusterFlag && fs.Lookup("addr") == nil {
@@ -83,9 +80,9 @@ func applyConfig(fs *pflag.FlagSet) error {
 		c.values[flag] = text
 		if f := fs.Lookup(flag); f != nil && f.Annotations[NoEnvAnnotation] == nil {
 			if err := f.Value.Set(text); err != nil {
-				return fmt.Errorf("invalid %s %q: %s", key.Value, text, ExpectedValue(f, err))
+				return fmt.Errorf("invalid %s %q: %s", key.Value, text, flagset.ExpectedValue(f, err))
 			}
-			RecordFileSource(fs, flag, file, key.Line)
+			flagset.RecordFileSource(fs, flag, file, key.Line)
 		}
 		return nil
 	})
@@ -111,77 +108,4 @@ func (c *config) memberFlag(file *configfile.File, key string, given func(flag s
 		}
 	}
 	return ""
-}
-
-// RecordFileSource records that a line of a file has set a flag.
-func RecordFileSource(fs *pflag.FlagSet, flag string, file *configfile.File, line int) {
-	fs.Lookup(flag).Changed = true
-	_ = fs.SetAnnotation(flag, sourceAnnotation, []string{fmt.Sprintf("%s, line %d", file.Name, line)}) // it exists
-}
-
-// FlagText converts a value of a member's file to the flag's command-line syntax, and resolves its paths.
-func FlagText(file *configfile.File, f *pflag.Flag, value *yaml.Node) (string, error) {
-	text, err := scalar(f, value)
-	switch kind, _ := pflag.UnquoteUsage(f); {
-	case err != nil:
-		return "", fmt.Errorf("%s: %w", f.Name, err)
-	case kind == "file" || kind == "directory":
-		return file.Resolve(text), nil
-	case strings.HasSuffix(f.Value.Type(), URLListType):
-		return ReplaceStoreFiles(text, file.Resolve), nil
-	}
-	return text, nil
-}
-
-var storeFile = regexp.MustCompile(`[?&](key_file|password_file|passfile|sslrootcert|sslcert|sslkey)=[^&\s]+`)
-
-// ReplaceStoreFiles replaces each path in the parameters of store URLs.
-func ReplaceStoreFiles(urls string, replace func(path string) string) string {
-	return storeFile.ReplaceAllStringFunc(urls, func(parameter string) string {
-		name, escaped, _ := strings.Cut(parameter, "=")
-		path, err := url.QueryUnescape(escaped)
-		if err != nil || parameter[1:] == "sslrootcert=system" {
-			return parameter
-		}
-		return name + "=" + strings.NewReplacer("%2F", "/", "+", "%20").Replace(url.QueryEscape(replace(path)))
-	})
-}
-
-func scalar(f *pflag.Flag, value *yaml.Node) (string, error) {
-	kind, list := strings.CutSuffix(f.Value.Type(), ",...")
-	separator := ","
-	if strings.HasSuffix(kind, URLListType) {
-		kind, list, separator = "URLs", true, " "
-	}
-	if list && value.Kind == yaml.SequenceNode {
-		var items []string
-		for _, item := range value.Content {
-			if item.ShortTag() != "!!str" {
-				return "", fmt.Errorf("want a list of %s, not %q", kind, item.Value)
-			}
-			items = append(items, item.Value)
-		}
-		return strings.Join(items, separator), nil
-	}
-	if f.Name == "arbiter-id" && value.Kind == yaml.ScalarNode && value.Value != "" { // it may look like a number
-		return value.Value, nil
-	}
-	tag, want := "!!str", "want a quoted string"
-	switch f.Value.Type() {
-	case "bool":
-		tag, want = "!!bool", ExpectedValue(f, nil)
-	case "int", "uint32", "uint64":
-		tag, want = "!!int", ExpectedValue(f, nil)
-	case "duration":
-		want = ExpectedValue(f, nil)
-	}
-	switch value.ShortTag() {
-	case tag:
-		return value.Value, nil
-	case "!!null":
-		return "", errors.New("missing value; set one or remove the line")
-	case "!!seq", "!!map":
-		return "", fmt.Errorf("%s, not a list or a mapping", want)
-	}
-	return "", fmt.Errorf("invalid value %q: %s", value.Value, want)
 }

@@ -9,6 +9,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/internal/config/storeurl"
 )
 
 // configCommands returns commands that print the flags that are set. run prints its child's variables instead.
@@ -74,7 +76,7 @@ func TestConfig(t *testing.T) {
 
 func TestReplaceStoreFiles(t *testing.T) {
 	const urls = "postgres://h/d?sslrootcert=system&password_file=%[1]sp%%26q azblob://a/c?key_file=%[1]sk&site=x"
-	got := ReplaceStoreFiles(fmt.Sprintf(urls, ""), func(path string) string { return "/a b/" + path })
+	got := storeurl.ReplaceFiles(fmt.Sprintf(urls, ""), func(path string) string { return "/a b/" + path })
 	if want := fmt.Sprintf(urls, "/a%20b/"); got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}

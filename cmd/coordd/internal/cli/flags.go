@@ -3,8 +3,6 @@ package cli
 import (
 	"errors"
 	"fmt"
-	"net"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -13,6 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/configfile"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
@@ -20,17 +19,11 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// EnvAnnotation holds the name of a flag's environment variable.
-const EnvAnnotation = "env"
-
 // NoEnvAnnotation marks a flag that no variable or --config sets, because its name means something else there.
 const NoEnvAnnotation = "no-env"
 
-// sourceAnnotation records the variable or file that set a flag.
-const sourceAnnotation = "from"
-
 // FromEnvOrFile reports whether an environment variable or --config set f.
-func FromEnvOrFile(f *pflag.Flag) bool { return len(f.Annotations[sourceAnnotation]) > 0 }
+func FromEnvOrFile(f *pflag.Flag) bool { return len(f.Annotations[flagset.SourceAnnotation]) > 0 }
 
 // commandLineOnly lists the flags that override a safety check. They have no environment variable,
 // so that they cannot be set by accident.
@@ -43,12 +36,12 @@ func BindEnv(fs *pflag.FlagSet) {
 		if slices.Contains(commandLineOnly, f.Name) || f.Annotations[NoEnvAnnotation] != nil {
 			return
 		}
-		shared := f.Annotations[EnvAnnotation] != nil
+		shared := f.Annotations[flagset.EnvAnnotation] != nil
 		if !shared {
-			_ = fs.SetAnnotation(f.Name, EnvAnnotation, []string{EnvName(f.Name)}) // f exists
+			_ = fs.SetAnnotation(f.Name, flagset.EnvAnnotation, []string{EnvName(f.Name)}) // f exists
 		}
 		if shared || f.Name == "token" {
-			f.Usage += " [" + f.Annotations[EnvAnnotation][0] + "]"
+			f.Usage += " [" + f.Annotations[flagset.EnvAnnotation][0] + "]"
 		}
 	})
 }
@@ -61,36 +54,13 @@ func EnvName(flag string) string {
 	return configfile.EnvName(flag)
 }
 
-// ApplyEnv sets flags from non-empty environment variables, unless the command line has set them.
-func ApplyEnv(fs *pflag.FlagSet) error {
-	var problems []error
-	fs.VisitAll(func(f *pflag.Flag) {
-		env := f.Annotations[EnvAnnotation]
-		if len(env) == 0 || f.Changed {
-			return
-		}
-		value := os.Getenv(env[0])
-		if value == "" {
-			return
-		}
-		if err := f.Value.Set(value); err != nil {
-			problems = append(problems, fmt.Errorf("invalid environment variable %s=%q: %s",
-				env[0], value, ExpectedValue(f, err)))
-			return
-		}
-		f.Changed = true
-		f.Annotations[sourceAnnotation] = env
-	})
-	return errors.Join(problems...)
-}
-
 // withSource appends the source of each flag in err that came from the environment or a file. The
 // user may not know that it was set.
 func withSource(fs *pflag.FlagSet, err error) error {
 	named := strings.FieldsFunc(err.Error(), func(r rune) bool { return r != '-' && (r < 'a' || r > 'z') })
 	var from []string
 	fs.VisitAll(func(f *pflag.Flag) {
-		if source := f.Annotations[sourceAnnotation]; len(source) > 0 && slices.Contains(named, "--"+f.Name) {
+		if source := f.Annotations[flagset.SourceAnnotation]; len(source) > 0 && slices.Contains(named, "--"+f.Name) {
 			from = append(from, fmt.Sprintf("--%s is from %s", f.Name, source[0]))
 		}
 	})
@@ -98,102 +68,6 @@ func withSource(fs *pflag.FlagSet, err error) error {
 		return err
 	}
 	return fmt.Errorf("%w (%s)", err, strings.Join(from, ", "))
-}
-
-// ExpectedValue describes the values that f accepts. It replaces pflag's errors, which mention Go
-// functions.
-func ExpectedValue(f *pflag.Flag, err error) string {
-	switch kind := f.Value.Type(); {
-	case kind == "duration":
-		return "want a duration such as 500ms, 15s or 2m"
-	case kind == "bool":
-		return "want true or false"
-	case (kind == "int" || kind == "uint32" || kind == "uint64") && errors.Is(err, strconv.ErrRange):
-		return "number is out of range"
-	case kind == "int":
-		return "want an integer"
-	case kind == "uint32" || kind == "uint64":
-		return "want a non-negative integer"
-	}
-	return err.Error()
-}
-
-// Address is a host:port flag value.
-type Address string
-
-func (a *Address) String() string { return string(*a) }
-
-func (a *Address) Type() string { return "host:port" }
-
-func (a *Address) Set(s string) error {
-	if _, _, err := SplitAddress(s); err != nil {
-		return err
-	}
-	*a = Address(s)
-	return nil
-}
-
-// Addresses is a flag value with comma-separated addresses to dial. Repeating the flag replaces the
-// list.
-type Addresses []string
-
-func (a *Addresses) String() string { return strings.Join(*a, ",") }
-
-func (a *Addresses) Type() string { return "host:port,..." }
-
-func (a *Addresses) Set(s string) error {
-	var list Addresses
-	for field := range strings.SplitSeq(s, ",") {
-		field = strings.TrimSpace(field)
-		host, port, err := SplitAddress(field)
-		if err == nil && (host == "" || port == 0) {
-			err = errAddress
-		}
-		switch {
-		case err != nil && field != s: // name the invalid list element
-			return fmt.Errorf("%q: %w", field, err)
-		case err != nil:
-			return err
-		}
-		list = append(list, field)
-	}
-	*a = list
-	return nil
-}
-
-var errAddress = errors.New("want host:port, such as 10.0.0.1:7420, with a port from 1 to 65535")
-
-// SplitAddress parses host:port. It allows an empty host and port 0.
-func SplitAddress(s string) (host string, port uint64, err error) {
-	host, text, err := net.SplitHostPort(s)
-	if err == nil {
-		port, err = strconv.ParseUint(text, 10, 16)
-	}
-	if err != nil {
-		return "", 0, errAddress
-	}
-	return host, port, nil
-}
-
-// Choice is a flag value restricted to a fixed set of words.
-type Choice struct {
-	Value   string
-	Options []string
-}
-
-// NewChoice returns a Choice whose default is the first option.
-func NewChoice(options ...string) Choice { return Choice{Value: options[0], Options: options} }
-
-func (c *Choice) String() string { return c.Value }
-
-func (c *Choice) Type() string { return strings.Join(c.Options, "|") }
-
-func (c *Choice) Set(s string) error {
-	if !slices.Contains(c.Options, s) {
-		return fmt.Errorf("want %s", strings.Join(c.Options, " or "))
-	}
-	c.Value = s
-	return nil
 }
 
 // IDFlag is the ID of a cluster, session or attempt, or a proof. Zero means unset.
@@ -275,10 +149,10 @@ func (k KeyFlag) Key(lease string) (checkpoints.Key, error) {
 }
 
 // ConfirmFlag selects the members that must store a write before it is acknowledged.
-type ConfirmFlag struct{ Choice }
+type ConfirmFlag struct{ flagset.Choice }
 
 func (c *ConfirmFlag) Register(fs *pflag.FlagSet) {
-	c.Choice = NewChoice(peers.Auto.String(), peers.TwoSites.String(), peers.Local.String(), peers.All.String())
+	c.Choice = flagset.NewChoice(peers.Auto.String(), peers.TwoSites.String(), peers.Local.String(), peers.All.String())
 	fs.Var(&c.Choice, "confirm", "members that must store the write")
 }
 

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/internal/config/flagset"
 )
 
 func TestFlagsOverrideEnvironment(t *testing.T) {
@@ -43,7 +45,7 @@ func TestFlagsOverrideEnvironment(t *testing.T) {
 			if err := fs.Parse(c.args); err != nil {
 				t.Fatal(err)
 			}
-			err := ApplyEnv(fs)
+			err := flagset.ApplyEnv(fs)
 			if c.err != "" {
 				if err == nil || !strings.Contains(err.Error(), c.err) {
 					t.Fatalf("got %v, want an error that names %s", err, c.err)
@@ -70,7 +72,7 @@ func TestAddressListParsing(t *testing.T) {
 		{"host:70000", "error"},
 		{"host:-1", "error"},
 	} {
-		var a Addresses
+		var a flagset.Addresses
 		err := a.Set(c.in)
 		got := a.String()
 		if err != nil {
@@ -80,7 +82,7 @@ func TestAddressListParsing(t *testing.T) {
 			t.Errorf("%q: got %s (%v), want %s", c.in, got, err, c.want)
 		}
 	}
-	list := Addresses{"default:1"}
+	list := flagset.Addresses{"default:1"}
 	if err := errors.Join(list.Set("a:1"), list.Set("b:2")); err != nil || list.String() != "b:2" {
 		t.Errorf("got %v (%v), want the later one to replace the earlier", list, err)
 	}

@@ -7,6 +7,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/coordd/coordd/internal/config/flagset"
 )
 
 const environmentHelp = `Every flag has an environment variable: --election-timeout is
@@ -21,10 +23,7 @@ file in --config or COORDD_CONFIG. These flags have other variables:
   --yes, --now, --force and    none, because they override safety checks
   --holders-stopped`
 
-const (
-	helpWidth         = 100
-	sectionAnnotation = "section" // a flag's heading in the help
-)
+const helpWidth = 100
 
 // AddSection adds commands to root, under a common heading in its help.
 func AddSection(root *cobra.Command, title string, commands ...*cobra.Command) {
@@ -33,15 +32,6 @@ func AddSection(root *cobra.Command, title string, commands ...*cobra.Command) {
 		cmd.GroupID = title
 	}
 	root.AddCommand(commands...)
-}
-
-// EndFlagSection puts the flags registered since the previous call under a heading in the help.
-func EndFlagSection(fs *pflag.FlagSet, title string) {
-	fs.VisitAll(func(f *pflag.Flag) {
-		if f.Annotations[sectionAnnotation] == nil {
-			_ = fs.SetAnnotation(f.Name, sectionAnnotation, []string{title}) // f exists
-		}
-	})
 }
 
 // writeUsage prints the part of the help that follows a command's description.
@@ -81,7 +71,7 @@ func writeFlags(w io.Writer, fs *pflag.FlagSet) {
 			return
 		}
 		title := "Flags"
-		if section := f.Annotations[sectionAnnotation]; section != nil {
+		if section := f.Annotations[flagset.SectionAnnotation]; section != nil {
 			title = section[0]
 		}
 		if sections[title] == nil {

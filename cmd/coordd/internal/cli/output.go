@@ -16,6 +16,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
+
+	"github.com/coordd/coordd/internal/config/flagset"
 )
 
 // Document is a command's output. It prints as text or as JSON with stable field names.
@@ -28,7 +30,7 @@ type shellDocument interface {
 }
 
 // Output holds the --output flag.
-type Output struct{ Format Choice }
+type Output struct{ Format flagset.Choice }
 
 // Register adds --output with the formats text and json, and returns cmd.
 func (o *Output) Register(cmd *cobra.Command) *cobra.Command {
@@ -38,7 +40,7 @@ func (o *Output) Register(cmd *cobra.Command) *cobra.Command {
 
 // RegisterFormats adds --output with the given formats. The first is the default.
 func (o *Output) RegisterFormats(cmd *cobra.Command, formats ...string) {
-	o.Format = NewChoice(formats...)
+	o.Format = flagset.NewChoice(formats...)
 	cmd.Flags().VarP(&o.Format, "output", "o", "output format")
 }
 

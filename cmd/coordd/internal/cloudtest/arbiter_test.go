@@ -20,6 +20,7 @@ import (
 	"github.com/coordd/coordd/arbiter/arbitertest"
 	"github.com/coordd/coordd/arbiter/check"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/testing/ports"
 )
 
@@ -34,7 +35,7 @@ var ownKey = regexp.MustCompile(`^(arbitertest/|` + check.ScratchKey + `$|@([\w-
 
 // store is a scratch store for an arbiter.
 type store struct {
-	cli.Store
+	storeurl.Store
 	name string
 	url  string // with the verification's prefix
 }
@@ -57,7 +58,7 @@ func openStores(ctx context.Context, prefix string) (stores []store, _ error) {
 			return nil, fmt.Errorf("cannot use %s: give each URL a different site, such as site=aws", r.Name)
 		}
 		sites[r.Site] = true
-		stores = append(stores, store{r.Store.(cli.Store), r.Name, url + "&prefix=" + prefix})
+		stores = append(stores, store{r.Store.(storeurl.Store), r.Name, url + "&prefix=" + prefix})
 	}
 	return stores, nil
 }

@@ -20,6 +20,8 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/drill"
 	"github.com/coordd/coordd/cmd/coordd/internal/drill/report"
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/version"
 )
 
@@ -87,8 +89,8 @@ members must run with coordd serve --enable-drills.`,
 
 // drillOptions holds the flags of drill run.
 type drillOptions struct {
-	stores   cli.URLList
-	cluster  cli.Addresses
+	stores   flagset.URLList
+	cluster  flagset.Addresses
 	tls      cli.CredentialFlags
 	report   string
 	seed     uint64
@@ -157,7 +159,7 @@ func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	defer cli.CloseReplicas(config.Stores)
+	defer storeurl.CloseAll(config.Stores)
 	names, skipped, err := filterDrills(ctx, config, names, slices.Contains(args, allDrills))
 	if err != nil {
 		return err
@@ -185,7 +187,8 @@ func (o *drillOptions) config(ctx context.Context, fs *pflag.FlagSet, log *slog.
 	c = drill.Config{Production: o.defaults, Log: log}
 	if len(o.cluster) == 0 {
 		if len(o.stores) > 0 {
-			c.Stores, err = cli.OpenReplicas(ctx, o.stores, log)
+			stores := flagset.Arbiter{URLs: o.stores}
+			c.Stores, err = stores.Replicas(ctx, log)
 		}
 		return c, err
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/drill"
 	"github.com/coordd/coordd/cmd/coordd/internal/drill/report"
+	"github.com/coordd/coordd/internal/config/flagset"
 )
 
 func TestSelectDrillsRemovesDuplicates(t *testing.T) {
@@ -122,7 +123,7 @@ func TestDrillOutcomeSetsExitCode(t *testing.T) {
 		r.Failure = tt.failure
 		view := DrillView{Drills: []drill.Summary{drill.Summarize([]drill.Result{r})}}
 		o := drillOptions{
-			report: filepath.Join(t.TempDir(), "report.html"), out: cli.Output{Format: cli.NewChoice("text", "json")},
+			report: filepath.Join(t.TempDir(), "report.html"), out: cli.Output{Format: flagset.NewChoice("text", "json")},
 		}
 		page, err := o.openReport()
 		if err != nil {

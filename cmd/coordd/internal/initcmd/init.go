@@ -20,6 +20,8 @@ import (
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/health"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
@@ -84,14 +86,14 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 		return v, cli.Exit(cli.ExitUsage, err)
 	}
 	s, err := readSpec(ctx, file, ids)
-	defer cli.CloseReplicas(s.stores)
+	defer storeurl.CloseAll(s.stores)
 	if err != nil {
 		return v, cli.Exit(cli.ExitUsage, err)
 	}
 	if ids.ArbiterID == "" {
 		info, err := initStores(ctx, s, progress, v.warn)
 		if err != nil {
-			return v, admincmd.ChangeError(err)
+			return v, admincmd.ChangeError(flagset.Keys.Rename(err))
 		} else if ids, err = o.dir.create(info); err != nil {
 			return v, err
 		}
@@ -126,7 +128,7 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 func initStores(ctx context.Context, s spec, progress io.Writer, warn func(string, ...any)) (setup.Info, error) {
 	for _, r := range s.stores {
 		fmt.Fprintf(progress, "Checking %s.\n", r.Name)
-		store := r.Store.(cli.Store)
+		store := r.Store.(storeurl.Store)
 		if err := store.Create(ctx); err != nil {
 			return setup.Info{}, fmt.Errorf("cannot prepare %s: %w", r.Name, err)
 		}
@@ -151,7 +153,7 @@ func survival(s spec) *coorddv1.Survival {
 	}
 	var stores []*coorddv1.ArbiterHealth
 	for _, r := range s.stores {
-		provider := r.Store.(cli.Store).Health().Provider
+		provider := r.Store.(storeurl.Store).Health().Provider
 		stores = append(stores,
 			&coorddv1.ArbiterHealth{Store: r.Name, Site: r.Site, Provider: provider, Reachable: true})
 	}
@@ -180,7 +182,7 @@ func (v view) WriteText(w io.Writer) {
 	fmt.Fprintf(w, "\nThis layout %s.\n", health.DescribeSurvival(v.Survival))
 	fmt.Fprintf(w, "Back up %s and keep it private: it has the CA's key and the cluster's IDs.\n\n", v.Dir)
 	cli.WriteTable(w, "COPY\tTO\tTHEN", slices.Concat(v.Members, v.Clients), func(d directory) []string {
-		host, _, _ := cli.SplitAddress(d.Address) // empty for a client
+		host, _, _ := flagset.SplitAddress(d.Address) // empty for a client
 		return []string{d.Path, cmp.Or(host, "the client's machines"), d.nextStep()}
 	})
 }

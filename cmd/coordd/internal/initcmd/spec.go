@@ -19,7 +19,9 @@ import (
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/cmd/coordd/internal/servecmd"
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/memberconfig"
+	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/configfile"
 	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/leases"
@@ -72,8 +74,8 @@ func readSpec(ctx context.Context, name string, saved state) (spec, error) {
 		"authority-lease": &s.Lease, "min-grace-period": &s.MinGracePeriod,
 		"shards": &s.Shards.Count, "shard-bytes": &s.Shards.Bytes,
 	})
-	if e, ok := errors.AsType[*leases.InvalidError](cmp.Or(s.Validate(), saved.allows(*s))); ok {
-		e.Field = strings.TrimPrefix(e.Field, "--")
+	invalid := flagset.Keys.Rename(cmp.Or(s.Validate(), saved.allows(*s)))
+	if e, ok := errors.AsType[*leases.InvalidError](invalid); ok {
 		p.check(keys[e.Field], e)
 	}
 	for _, n := range members {
@@ -182,7 +184,7 @@ func (p *parser) member(n, common *yaml.Node) {
 	var own yaml.Node
 	keys := p.decode(n, "name site address",
 		fields{"name": &m.name, "site": &m.site, "address": &m.address, "hosts": &m.hosts, "serve": &own})
-	host, port, err := cli.SplitAddress(m.address)
+	host, port, err := flagset.SplitAddress(m.address)
 	if err != nil {
 		p.check(keys["address"], fmt.Errorf("invalid address %q: %w", m.address, err))
 	}
@@ -214,7 +216,7 @@ func (p *parser) member(n, common *yaml.Node) {
 	if m.config["http"] == nil {
 		p.unique(n, "the address "+net.JoinHostPort(host, fmt.Sprint(port+1)))
 	}
-	key, err := servecmd.CheckKeys(m.config)
+	key, err := memberconfig.CheckKeys(m.config)
 	p.check(cmp.Or(lines[key], n), err)
 	p.members = append(p.members, m)
 }
@@ -223,8 +225,8 @@ func (p *parser) store(ctx context.Context, n *yaml.Node) {
 	if len(strings.Fields(n.Value)) != 1 {
 		p.check(n, errors.New("want a store's URL, without spaces"))
 	}
-	p.urls = append(p.urls, cli.ReplaceStoreFiles(n.Value, func(path string) string { return p.attach(n, path) }))
-	r, err := cli.OpenReplica(ctx, cli.ReplaceStoreFiles(n.Value, p.file.Resolve), nil)
+	p.urls = append(p.urls, storeurl.ReplaceFiles(n.Value, func(path string) string { return p.attach(n, path) }))
+	r, err := cli.OpenReplica(ctx, storeurl.ReplaceFiles(n.Value, p.file.Resolve), nil)
 	if p.check(n, err); err == nil {
 		p.unique(n, r.Name)
 		p.stores = append(p.stores, r)

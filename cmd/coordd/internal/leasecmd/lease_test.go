@@ -16,6 +16,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/golden"
 	"github.com/coordd/coordd/leases"
@@ -723,7 +724,7 @@ func TestLeaseOutput(t *testing.T) {
 		for _, format := range []string{"text", "json"} {
 			t.Run(c.name+"/"+format, func(t *testing.T) {
 				var b bytes.Buffer
-				out := cli.Output{Format: cli.Choice{Value: format}}
+				out := cli.Output{Format: flagset.Choice{Value: format}}
 				if err := out.Print(&b, c.view); err != nil {
 					t.Fatal(err)
 				}

@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -34,7 +35,7 @@ type dirFlags struct {
 	path    string // empty if checkpointing is off
 	absPath string // for an operator; check sets it, because that may hang under the lease
 	key     cli.KeyFlag
-	restore cli.Choice
+	restore flagset.Choice
 	wait    time.Duration
 	confirm cli.ConfirmFlag
 }
@@ -48,7 +49,7 @@ func (f *dirFlags) register(fs *pflag.FlagSet) {
 	fs.StringVar(&f.path,
 		"checkpoint-dir", "", "`directory` to restore before the command starts and save while it runs")
 	fs.StringVar((*string)(&f.key), "checkpoint-key", dirKey, "checkpoint `name` for --checkpoint-dir")
-	f.restore = cli.NewChoice(restoreComplete, restoreAny)
+	f.restore = flagset.NewChoice(restoreComplete, restoreAny)
 	fs.Var(&f.restore, "restore", "require a complete read, or accept any state after --restore-wait")
 	fs.DurationVar(&f.wait, "restore-wait", 10*time.Second, "how long to wait for a complete read")
 	f.confirm.Register(fs)

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -100,7 +101,7 @@ func (o *cronOptions) register(fs *pflag.FlagSet) {
 	fs.Uint32Var(&p.maxAttempts, "max-attempts", 5, "give up on a time after this many attempts at all sites")
 	fs.DurationVar(&p.retryDelay, "retry-delay", time.Minute, "delay after the first failed attempt; it then doubles")
 	o.hooks.register(fs)
-	cli.EndFlagSection(fs, "Flags")
+	flagset.EndSection(fs, "Flags")
 	o.run.register(shared)
 	shared.SortFlags = false
 	shared.VisitAll(func(f *pflag.Flag) {

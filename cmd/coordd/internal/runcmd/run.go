@@ -15,6 +15,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -109,11 +110,11 @@ func (o *runOptions) register(fs *pflag.FlagSet) {
 	fs.StringVar(&o.site, "site", "", "`name` of this machine's site, shown for the holder")
 	fs.IntVar(&o.heldExit, "held-exit", cli.ExitHeld, "exit code if another client holds the lease")
 	fs.BoolVarP(&o.quiet, "quiet", "q", false, "do not report a held lease, late renewals, a signal or the exit code")
-	cli.EndFlagSection(fs, "Flags")
+	flagset.EndSection(fs, "Flags")
 	o.dir.register(fs)
-	cli.EndFlagSection(fs, "Checkpoints")
+	flagset.EndSection(fs, "Checkpoints")
 	o.conn.Register(fs)
-	cli.EndFlagSection(fs, "Connection")
+	flagset.EndSection(fs, "Connection")
 }
 
 // splitArgs splits args into the lease name and the command, and parses the flags between them.

@@ -15,6 +15,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
+	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
@@ -71,7 +72,7 @@ func newTestSaver(t *testing.T, files map[string]string) (*saver, *bytes.Buffer)
 	logs := new(bytes.Buffer)
 	j := &job{name: "job", stderr: logs, signals: make(chan os.Signal, 1)}
 	j.dir = dirFlags{
-		path: path, key: dirKey, restore: cli.NewChoice(restoreComplete, restoreAny), wait: 300 * time.Millisecond,
+		path: path, key: dirKey, restore: flagset.NewChoice(restoreComplete, restoreAny), wait: 300 * time.Millisecond,
 	}
 	return &saver{job: j, dir: dir, clock: clock.System()}, logs
 }
@@ -151,7 +152,7 @@ func TestSaverRestore(t *testing.T) {
 			t.Parallel()
 			s, logs := newTestSaver(t, map[string]string{"b": "1"})
 			if c.any {
-				s.job.dir.restore = cli.NewChoice(restoreAny)
+				s.job.dir.restore = flagset.NewChoice(restoreAny)
 			}
 			cl := client.New(fakeCluster{of: c.stored})
 			defer cl.Close(t.Context())
@@ -209,7 +210,7 @@ func TestSaverKeepsLastCopy(t *testing.T) {
 		if err := s.dir.RecordSaved(savedir.Files{file("a", "1")}); err != nil {
 			t.Fatal(err)
 		}
-		s.job.dir.restore = cli.NewChoice(restoreAny)
+		s.job.dir.restore = flagset.NewChoice(restoreAny)
 		cl := client.New(fakeCluster{of: fakeCheckpoints{values: c.values, missing: c.missing}})
 		defer cl.Close(t.Context())
 		if err := s.restore(t.Context(), cl, 7, leases.Proof{1}); err != nil {

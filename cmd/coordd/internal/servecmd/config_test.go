@@ -15,6 +15,8 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/memberconfig"
 	"github.com/coordd/coordd/node"
 )
 
@@ -37,7 +39,7 @@ func example(t *testing.T, f *pflag.Flag) (yaml, want string) {
 		return "[10.0.0.1:1, \"10.0.0.2:2\"]", "10.0.0.1:1,10.0.0.2:2"
 	case "@domain=site,...":
 		return `["@b=azure", "@a=aws"]`, "@a=aws,@b=azure"
-	case cli.URLListType:
+	case flagset.URLListType:
 		return `["dynamodb://a?site=x,y", "dynamodb://b"]`, "dynamodb://a?site=x,y dynamodb://b"
 	case "host:port|off":
 		return "off", "off"
@@ -48,7 +50,7 @@ func example(t *testing.T, f *pflag.Flag) (yaml, want string) {
 	case "duration":
 		return "1234ms", "1.234s"
 	}
-	if c, ok := f.Value.(*cli.Choice); ok {
+	if c, ok := f.Value.(*flagset.Choice); ok {
 		last := c.Options[len(c.Options)-1]
 		return last, last
 	}
@@ -70,7 +72,7 @@ func TestEveryFlagIsAKey(t *testing.T) {
 		want[f.Name] = read
 		fmt.Fprintf(&text, "%s: %s # %s\n", f.Name, value, f.Usage)
 	})
-	if err := applyConfig(fs, tempFile(t, text.String())); err != nil {
+	if err := memberconfig.ApplyFile(fs, tempFile(t, text.String())); err != nil {
 		t.Fatal(err)
 	}
 	for name, want := range want {
@@ -94,10 +96,10 @@ func TestConfigPrecedence(t *testing.T) {
 	if err := fs.Parse([]string{"--election-timeout", "2s"}); err != nil {
 		t.Fatal(err)
 	}
-	if err := cli.ApplyEnv(fs); err != nil {
+	if err := flagset.ApplyEnv(fs); err != nil {
 		t.Fatal(err)
 	}
-	if err := applyConfig(fs, file); err != nil {
+	if err := memberconfig.ApplyFile(fs, file); err != nil {
 		t.Fatal(err)
 	}
 	for name, want := range map[string]string{
@@ -137,7 +139,7 @@ func TestDelegationFlags(t *testing.T) {
 		cli.Setup(cli.Group(&cobra.Command{Use: "coordd"}, cmd))
 		err := cmd.ParseFlags(append(strings.Fields(c.args), "--config", file))
 		if err == nil {
-			err = errors.Join(cli.ApplyEnv(cmd.Flags()), cmd.RunE(cmd, nil))
+			err = errors.Join(flagset.ApplyEnv(cmd.Flags()), cmd.RunE(cmd, nil))
 		}
 		if got := fmt.Sprint(config.MaxDelegatedTTL, config.DomainSites, err); !strings.Contains(got, c.want) {
 			t.Errorf("%q with %q: got %s, want %s", c.args, c.env, got, c.want)
@@ -154,12 +156,12 @@ func TestSampleConfigHasEveryKey(t *testing.T) {
 	}
 	all := regexp.MustCompile("(?m)^#([a-z-]+:)").ReplaceAllString(string(text), "$1")
 	given, every := serveCommand().Flags(), serveCommand().Flags()
-	if err := errors.Join(applyConfig(given, sample), applyConfig(every, tempFile(t, all))); err != nil {
+	if err := errors.Join(memberconfig.ApplyFile(given, sample), memberconfig.ApplyFile(every, tempFile(t, all))); err != nil {
 		t.Fatal(err)
 	}
 	every.VisitAll(func(f *pflag.Flag) {
 		switch {
-		case flagOnly[f.Name]:
+		case f.Name == "config" || f.Name == "check":
 		case !f.Changed:
 			t.Errorf("key %s is missing from the sample", f.Name)
 		case !given.Changed(f.Name) && f.DefValue != "" && f.Value.String() != f.DefValue:
@@ -185,7 +187,7 @@ func TestConfigErrorsNameFlags(t *testing.T) {
 			"plaintext", func(c *node.Config) {
 				c.Listen = "0.0.0.0:7420"
 				c.Advertise = "10.0.0.1:7420"
-			}, "set --cert, --key and --ca, or pass --insecure",
+			}, "set --cert, --key and --ca, or set --insecure",
 		},
 		{
 			"advertised wildcard", func(c *node.Config) {
@@ -206,7 +208,7 @@ func TestConfigErrorsNameFlags(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			config := good
 			c.change(&config)
-			err := validate(&config)
+			err := memberconfig.Validate(&config, flagset.Flags)
 			if c.want == "" {
 				if err != nil {
 					t.Errorf("got %v, want none", err)
@@ -232,7 +234,7 @@ func tempFile(t *testing.T, text string) string {
 func TestPublicListenersAreLogged(t *testing.T) {
 	for addr, want := range map[string]bool{"127.0.0.1:1": false, "0.0.0.0:1": true} {
 		var logs strings.Builder
-		warnInsecure(node.Config{HTTP: addr, Gossip: addr, Log: slog.New(slog.NewTextHandler(&logs, nil))})
+		memberconfig.WarnInsecure(node.Config{HTTP: addr, Gossip: addr, Log: slog.New(slog.NewTextHandler(&logs, nil))}, flagset.Flags)
 		for _, warning := range []string{"INSECURE: HTTP", "INSECURE: gossip"} {
 			if got := strings.Contains(logs.String(), warning); got != want {
 				t.Errorf("%s: logged %q: got %t, want %t", addr, warning, got, want)

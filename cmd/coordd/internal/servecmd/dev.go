@@ -21,6 +21,8 @@ import (
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/memberconfig"
 	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
@@ -42,8 +44,8 @@ const (
 // NewDev returns the dev command.
 func NewDev() *cobra.Command {
 	var (
-		listen  = cli.Address(cli.DefaultAddr)
-		kind    = cli.NewChoice("memory", "none")
+		listen  = flagset.Address(cli.DefaultAddr)
+		kind    = flagset.NewChoice("memory", "none")
 		limits  node.Config
 		verbose bool
 	)
@@ -60,7 +62,7 @@ func NewDev() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if err := rejectZeros(cmd.Flags()); err != nil {
+			if err := memberconfig.RejectZeros(cmd.Flags(), flagset.Flags); err != nil {
 				return err
 			}
 			level := new(slog.LevelVar) // defaults to Info
@@ -93,7 +95,7 @@ func NewDev() *cobra.Command {
 				m := &members[i]
 				m.Checkpoints, m.Topics, m.MaxTopics, m.MaxTopicBytes = limits.Checkpoints, limits.Topics,
 					limits.MaxTopics, limits.MaxTopicBytes
-				setJournalLimits(m)
+				memberconfig.SetJournalLimits(m)
 			}
 			onReady := func(state string, took time.Duration) {
 				fmt.Fprint(stdout, devBanner(os.Args[0], members, state, took))
@@ -105,9 +107,9 @@ func NewDev() *cobra.Command {
 	cmd.Flags().BoolVarP(&verbose, "verbose", "v", false, "log at info level")
 	cmd.Flags().Var(&kind, "arbiter", "whether the cluster has an arbiter")
 	_ = cmd.Flags().SetAnnotation("arbiter", cli.NoEnvAnnotation, []string{}) // the variable has URLs
-	cli.EndFlagSection(cmd.Flags(), "Flags")
-	registerLimits(cmd.Flags(), &limits)
-	cli.EndFlagSection(cmd.Flags(), "Limits")
+	flagset.EndSection(cmd.Flags(), "Flags")
+	memberconfig.RegisterLimits(cmd.Flags(), &limits)
+	flagset.EndSection(cmd.Flags(), "Limits")
 	return cmd
 }
 
@@ -117,7 +119,7 @@ func devAddresses(first string) ([]string, error) {
 	if err != nil {
 		return nil, cli.Usagef("invalid --listen %q: %w", first, err)
 	}
-	if !isLoopback(host) {
+	if !memberconfig.IsLoopback(host) {
 		return nil, cli.Usagef("invalid --listen %q: want a loopback address; use coordd serve for remote access",
 			first)
 	}
@@ -148,7 +150,7 @@ func runDev(
 		err = errors.Join(err, closeAll(nodes))
 	}()
 	for _, config := range members {
-		if err := validate(&config); err != nil {
+		if err := memberconfig.Validate(&config, flagset.Flags); err != nil {
 			return err
 		}
 		n, err := node.New(config)
@@ -295,7 +297,7 @@ func devBanner(self string, members []node.Config, state string, took time.Durat
 // set its listen addresses.
 func startError(err error, flags string) error {
 	if errors.Is(err, leases.ErrInvalid) {
-		return cli.Usagef("%s", describeProblem(err))
+		return memberconfig.Explain(err, flagset.Flags)
 	}
 	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "listen" {
 		switch {

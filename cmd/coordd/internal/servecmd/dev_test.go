@@ -7,6 +7,8 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/memberconfig"
 )
 
 func TestDevBannerMatchesArbiter(t *testing.T) {
@@ -45,7 +47,7 @@ func TestDevMembersBootstrapOnlyWithoutArbiter(t *testing.T) {
 	for _, store := range []arbiter.Store{nil, arbiter.NewMemory()} {
 		for _, m := range devMembers([]string{"127.0.0.1:7420", "127.0.0.1:7430", "127.0.0.1:7440"}, "/tmp/d", store,
 			nil) {
-			if err := validate(&m); err != nil {
+			if err := memberconfig.Validate(&m, flagset.Flags); err != nil {
 				t.Errorf("%s: invalid configuration: %v", m.Name, err)
 			}
 			if alone := store == nil; m.Bootstrap != alone || len(m.Join) > 0 != alone {

@@ -1,4 +1,5 @@
-package cli
+// Package storeurl opens the stores of an arbiter by their URLs. It links the SDKs of all stores.
+package storeurl
 
 import (
 	"context"
@@ -42,20 +43,12 @@ var validPrefix = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}$`)
 // syntax, because a password often has unescaped characters.
 var urlSecret = regexp.MustCompile(`(?i)(://[^\s:]*:)\S*@|([?&;](?:sig|\w*password|accountkey)=)[^\s"]*`)
 
-// redact removes the secrets of any URLs from a message.
-func redact(message string) string { return urlSecret.ReplaceAllString(message, "$1$2...") }
+// Redact removes the secrets of any URLs from a message.
+func Redact(message string) string { return urlSecret.ReplaceAllString(message, "$1$2...") }
 
-// OpenReplica opens the store at a URL without sending a request. Replica.Store is a Store, which
+// Open opens the store at a URL without sending a request. Replica.Store is a Store, which
 // the caller must close. Errors never quote the URL. log may be nil.
-func OpenReplica(ctx context.Context, rawURL string, log *slog.Logger) (replicated.Replica, error) {
-	r, err := openURL(ctx, rawURL, log)
-	if err != nil {
-		return r, Usagef("invalid store URL: %w", err)
-	}
-	return r, nil
-}
-
-func openURL(ctx context.Context, raw string, log *slog.Logger) (r replicated.Replica, _ error) {
+func Open(ctx context.Context, raw string, log *slog.Logger) (r replicated.Replica, _ error) {
 	u, q, err := parseStoreURL(raw)
 	if err != nil {
 		return r, err
@@ -127,4 +120,32 @@ func parseStoreURL(raw string) (*url.URL, url.Values, error) {
 		}
 	}
 	return u, q, nil
+}
+
+// CloseAll closes the stores' connections.
+func CloseAll(replicas []replicated.Replica) {
+	for _, r := range replicas {
+		Close(r.Store)
+	}
+}
+
+// Close closes a store's connections, if it has any. The store may be nil.
+func Close(s arbiter.Store) {
+	if c, ok := s.(interface{ Close() }); ok {
+		c.Close()
+	}
+}
+
+var storeFile = regexp.MustCompile(`[?&](key_file|password_file|passfile|sslrootcert|sslcert|sslkey)=[^&\s]+`)
+
+// ReplaceFiles replaces each path in the parameters of store URLs.
+func ReplaceFiles(urls string, replace func(path string) string) string {
+	return storeFile.ReplaceAllStringFunc(urls, func(parameter string) string {
+		name, escaped, _ := strings.Cut(parameter, "=")
+		path, err := url.QueryUnescape(escaped)
+		if err != nil || parameter[1:] == "sslrootcert=system" {
+			return parameter
+		}
+		return name + "=" + strings.NewReplacer("%2F", "/", "+", "%20").Replace(url.QueryEscape(replace(path)))
+	})
 }
