@@ -121,7 +121,6 @@ func (a *authorityDriver) run() {
 		a.broadcast()
 		a.mu.Unlock()
 		a.report()
-		a.hintMembers()
 		for _, action := range todo {
 			a.loops.Go(func() {
 				a.execute(action)
@@ -250,20 +249,6 @@ func (a *authorityDriver) report() {
 		return
 	}
 	a.log.Info(line, "group", root.Group, "grace_done", root.GraceDone)
-}
-
-// hintMembers adds the ephemeral members in the root register to the directory.
-func (a *authorityDriver) hintMembers() {
-	if !a.cfg.Ephemeral {
-		return
-	}
-
-	root, _ := a.root()
-	for _, m := range root.Members {
-		if m.Name != a.cfg.Name {
-			a.dir.Hint(identity.Member{ServerID: m.ServerID, Address: m.Address, Site: m.Site, SiteKnown: true})
-		}
-	}
 }
 
 // countTransitions adds new authority transitions to the metrics.

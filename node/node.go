@@ -120,6 +120,7 @@ func (n *Node) start(ctx context.Context) error {
 	n.loops.Go(n.members.run)
 	if n.cfg.Ephemeral {
 		n.loops.Go(n.reconciler.run)
+		n.loops.Go(n.syncMembers.followRoot)
 	}
 	n.loops.Go(n.links.run)
 	n.loops.Go(n.certificates.run)

@@ -9,6 +9,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/statesync"
 	"github.com/coordd/coordd/vclock/peers"
@@ -50,10 +51,14 @@ func (sm *syncMembership) Paused(ctx context.Context) (bool, error) {
 
 // Members returns the committed Raft configuration plus any other members in the root register.
 // Those are from a previous group and may still hold data. In fallback mode the root register's
-// entry for a name is the newer one. Ephemeral members are only those in the root register (E3).
+// entry for a name is the newer one.
 func (sm *syncMembership) Members() []peers.Member {
+	if sm.cfg.Ephemeral {
+		return sm.ephemeralMembers()
+	}
+
 	by := map[string]peers.Member{}
-	if g := sm.local.raftGroup(); g != nil && !sm.cfg.Ephemeral {
+	if g := sm.local.raftGroup(); g != nil {
 		servers := g.Committed()
 		if g.Raft.CommitIndex() == 0 { // no leader since the restart: the last change may be committed
 			servers = slices.Concat(servers, g.Servers())
@@ -87,8 +92,41 @@ func (sm *syncMembership) asPeer(id, site string) peers.Member {
 		m.Site = sm.cfg.Site
 	case known && e.SiteKnown:
 		m.Site = e.Site
-	case site == "" && !sm.cfg.Ephemeral:
+	case site == "":
 		m.Site = statesync.UnknownSite + m.Name
 	}
 	return m
+}
+
+// ephemeralMembers returns the members in the root register (E3), and makes sure that the directory has their addresses.
+func (sm *syncMembership) ephemeralMembers() (all []peers.Member) {
+	root, _ := sm.driver.root()
+
+	for _, m := range root.Members {
+		if m.Name != sm.cfg.Name {
+			sm.dir.Hint(identity.Member{ServerID: m.ServerID, Address: m.Address, Site: m.Site, SiteKnown: true})
+		}
+
+		all = append(all, peers.Member{ID: m.ServerID, Name: m.Name, Site: m.Site})
+	}
+
+	return all
+}
+
+// followRoot passes each change of the ephemeral members to the replicas at once, until the node stops.
+func (sm *syncMembership) followRoot() {
+	var members []authority.Member
+	changed := func(m *authority.Machine, _ clock.Instant) bool {
+		root, _, _ := m.Root()
+		if slices.Equal(root.Members, members) {
+			return false
+		}
+
+		members = root.Members
+		return true
+	}
+
+	for sm.driver.waitUntil(sm.ctx, changed) == nil {
+		sm.syncer.Refresh()
+	}
 }

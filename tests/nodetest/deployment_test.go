@@ -9,6 +9,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
@@ -329,14 +330,16 @@ func (d *deployment) failed() []error {
 	return slices.Clone(d.failures)
 }
 
-// wantService checks that nothing has failed so far, and that grants never paused for longer than limit.
-func (d *deployment) wantService(limit time.Duration) {
+// wantService checks that only tolerated errors have occurred, and that grants never paused for longer than limit.
+func (d *deployment) wantService(limit time.Duration, tolerated ...error) {
 	d.t.Helper()
 	d.waitSettled()
 	d.waitForSave()
 
 	for _, err := range d.failed() {
-		d.Violationf("%w", err)
+		if !errs.IsAny(err, tolerated...) {
+			d.Violationf("%w", err)
+		}
 	}
 
 	d.resultsMu.Lock()

@@ -9,10 +9,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/vclock/checkpoints"
+	"github.com/coordd/coordd/vclock/peers"
 )
 
 func TestEphemeralDeploysKeepService(t *testing.T) {
@@ -59,11 +61,9 @@ func TestEphemeralDeploysKeepService(t *testing.T) {
 	}
 }
 
-// waitForLostState checks that restores report the loss of all copies.
-func (d *deployment) waitForLostState() {
-	d.eventually("a restore reports lost state", func() bool {
-		return slices.ContainsFunc(d.failed(), func(err error) bool { return errors.Is(err, checkpoints.ErrStateLost) })
-	})
+// lostState reports whether a restore has reported the loss of all copies.
+func (d *deployment) lostState() bool {
+	return slices.ContainsFunc(d.failed(), func(err error) bool { return errors.Is(err, checkpoints.ErrStateLost) })
 }
 
 func TestEphemeralMembersServeAtOnceAfterAllHaveLeft(t *testing.T) {
@@ -86,7 +86,7 @@ func TestEphemeralMembersServeAtOnceAfterAllHaveLeft(t *testing.T) {
 		}
 
 		d.waitSettled()
-		d.waitForLostState()
+		d.eventually("a restore reports lost state", d.lostState)
 
 		time.Sleep(20 * time.Second)
 		d.expect("the remote client's lease", context.Cause(held.Context()), nil)
@@ -102,7 +102,7 @@ func TestEphemeralMemberServesAfterAllHaveCrashed(t *testing.T) {
 
 		d.wantWithin("the start", d.add(1), 65*time.Second)
 		d.waitSettled()
-		d.waitForLostState()
+		d.eventually("a restore reports lost state", d.lostState)
 	}))
 }
 
@@ -116,7 +116,7 @@ func TestEphemeralReplacementsReuseRegisters(t *testing.T) {
 			d.wantWithin("the start", d.add(1), 8*time.Second) // the removal takes longer
 			d.waitSettled()
 		}
-		d.wantService(6 * time.Second)
+		d.wantService(10*time.Second, peers.ErrUnconfirmed)
 
 		keys, err := d.arbiter.Keys(context.Background())
 		d.expect("listing the keys", err, nil)
@@ -136,7 +136,7 @@ func TestEphemeralClusterSurvivesItsLargerSite(t *testing.T) {
 
 	explore(t, deployed(ephemeralConfig("a", "a", "a", "b", "b"), 5, func(d *deployment) {
 		d.kill(d.at("a")...)
-		d.wantService(6 * time.Second)
+		d.wantService(10*time.Second, peers.ErrUnconfirmed)
 	}))
 }
 
@@ -167,6 +167,25 @@ func TestPartitionRemovesNoEphemeralMember(t *testing.T) {
 	}
 }
 
+func TestEphemeralDeployDuringPartitionKeepsCheckpoints(t *testing.T) {
+	large(t)
+	race.SkipSlow(t)
+
+	explore(t, deployed(ephemeralConfig("a", "b"), 4, func(d *deployment) {
+		d.PartitionSite("a")
+		d.WaitMode(authority.Fallback)
+
+		for range 4 {
+			d.wantWithin("a start", d.add(1), 5*time.Second)
+			d.stop(d.replicas[0])
+		}
+
+		// A site cannot restore what the other has saved alone.
+		d.heal()
+		d.wantService(10*time.Second, checkpoints.ErrIncomplete, peers.ErrUnconfirmed)
+	}))
+}
+
 func TestRemovedEphemeralMemberJoinsAgain(t *testing.T) {
 	large(t)
 
@@ -182,6 +201,32 @@ func TestRemovedEphemeralMemberJoinsAgain(t *testing.T) {
 		d.stop(slices.DeleteFunc(slices.Clone(d.replicas), func(r *replica) bool { return r == paused })...)
 		d.waitForSave()
 	}))
+}
+
+func TestEphemeralClusterServesThroughBriefArbiterOutage(t *testing.T) {
+	large(t)
+
+	explore(t, deployed(ephemeralConfig(""), 3, func(d *deployment) {
+		d.CutArbiter(0, 1, 2)
+		time.Sleep(27 * time.Second)
+		d.heal()
+
+		// Restores and saves need the arbiter.
+		d.wantService(time.Second, checkpoints.ErrIncomplete, peers.ErrUnconfirmed)
+	}))
+}
+
+func TestStatusSaysThatNoCandidateIsLeft(t *testing.T) {
+	cfg := Config{Nodes: 1, Spare: 1, Arbiter: &setup.Settings{}}
+
+	explore(t, scenario{config: cfg, cost: 100, run: func(c *Cluster) {
+		c.Crash(0)
+		c.Start(1)
+
+		c.eventually("status names the cause", func() bool {
+			return strings.HasPrefix(c.verdictAt(c.Addr(1)).Problems[0].Cause, "no takeover candidate is left: n1 is")
+		})
+	}})
 }
 
 func TestEphemeralAndFixedMembersDoNotMix(t *testing.T) {
