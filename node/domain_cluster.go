@@ -31,6 +31,7 @@ type domainCluster struct {
 	driver  *authorityDriver
 	lessors *lessorManager
 	router  *router
+	prober  *prober
 	tokens  *tokenVerifier
 }
 
@@ -86,14 +87,38 @@ func (c *domainCluster) Members() (self domains.Member, others []domains.Member)
 	for _, e := range c.dir.Reachable() {
 		others = append(others, domains.Member{
 			Name: e.Name, Site: e.Site, Address: e.Address, Domains: len(e.Domains), Expiring: isExpiring(e),
+			Stopping: e.Stopping, Requested: e.RequestedDomains, Used: e.UsedDomains,
 		})
 	}
 	return domains.Member{Name: c.cfg.Name, Site: c.cfg.Site, Address: c.cfg.Advertise}, others
 }
 
+func (c *domainCluster) Probe(member domains.Member, timeout time.Duration) bool {
+	resp, err := c.prober.helloWithin(member.Address, timeout)
+	return err == nil && resp.GetSelf().GetName() == member.Name && !resp.GetSelf().GetStopping()
+}
+
+// remoteDelegate returns the other member that last held a domain, as far as this node knows.
+func (c *domainCluster) remoteDelegate(domain string) (Delegate, bool) {
+	if root, _ := c.driver.root(); root.Mode == authority.Fallback { // this node may never read the domain's shard
+		for _, e := range c.dir.Reachable() {
+			if slices.ContainsFunc(e.Domains, func(d *peerv1.Domain) bool { return d.GetName() == domain }) {
+				return Delegate{Name: e.Name, Site: e.Site, Address: e.Address}, true
+			}
+		}
+		return Delegate{}, false
+	}
+
+	l := c.Cached(domain)
+	if l == nil || l.Owner.Label == c.cfg.Name {
+		return Delegate{}, false
+	}
+	return Delegate{Name: l.Owner.Label, Site: l.Owner.Site, Address: string(l.Attributes)}, true
+}
+
 func (c *domainCluster) Silent() (silent []domains.Member) {
 	for _, e := range c.dir.Silent() {
-		silent = append(silent, domains.Member{Name: e.Name, Site: e.Site, Address: e.Address})
+		silent = append(silent, domains.Member{Name: e.Name, Site: e.Site, Address: e.Address, Stopping: e.Stopping})
 	}
 	return silent
 }
@@ -118,6 +143,7 @@ func (c *domainCluster) Send(ctx context.Context, r *delegation.Request, failure
 	le, err := c.lessors.require()
 	redirect, _ := errors.AsType[*leases.NotLeaderError](err)
 	_, others := c.Members()
+	others = domains.Staying(others)
 	switch {
 	case failures > 0 && failures%2 == 0 && len(others) > 0:
 		return c.sendTo(ctx, others[failures/2%len(others)].Address, r)

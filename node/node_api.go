@@ -19,8 +19,19 @@ var _ leases.Backend = (*Node)(nil)
 func (n *Node) Open(
 	ctx context.Context, session leases.ID, domain string, on func(leases.Event),
 ) (leases.Session, error) {
-	return n.router.Open(ctx, session, domain, on)
+	s, err := n.router.Open(ctx, session, domain, on)
+	if err != nil {
+		return nil, err
+	}
+
+	if domain != "" {
+		n.domains.Demand.AddSession(domain, s.Done())
+	}
+	return s, nil
 }
+
+// Domains returns the handle that requests domains for this node and finds their delegates.
+func (n *Node) Domains() Domains { return Domains{manager: n.domains, cluster: n.cluster} }
 
 // Get implements leases.Reader.
 func (n *Node) Get(ctx context.Context, name string) (leases.State, error) {

@@ -182,6 +182,7 @@ func (p *parts) connect(e *env) {
 	}
 	*p.cluster = domainCluster{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, lessors: p.lessors, router: p.router, tokens: p.tokens,
+		prober: p.prober,
 	}
 	*p.syncMembers = syncMembership{env: e, dir: p.dir, local: p.local, driver: p.driver, syncer: p.syncer}
 	*p.tokens = tokenVerifier{
@@ -208,6 +209,7 @@ func (p *parts) newDomains(e *env) *domains.Manager {
 		Cluster: p.cluster, MaxDomains: e.cfg.MaxDomains, MaxTTL: e.cfg.MaxDelegatedTTL, Sites: e.cfg.DomainSites,
 		MaxAccepted: 2 * max(e.cfg.MaxDomains, DefaultMaxDomains), // other members may have more memory
 		Clock:       e.clock, Log: e.log, Ended: e.metrics.delegationsEnded,
+		Ephemeral: e.cfg.Ephemeral, ElectionTimeout: e.cfg.ElectionTimeout,
 	})
 }
 

@@ -136,6 +136,8 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 	resp.AcceptingEpoch, resp.Duplicates, resp.Domains = p.lessors.acceptingEpoch(), p.dir.Duplicates(),
 		ownDomains(p.domains)
 	resp.DomainQuotas = fullestDomainQuotas(p.domains, p.cfg.Policy)
+	resp.RequestedDomains = p.domains.Demand.Requested()
+	resp.UsedDomains = p.domains.Demand.Used()
 	resp.ReachesArbiter = p.driver != nil && p.driver.arbiterUsable()
 	resp.FailedStores, resp.StoreErrors = failedStores(p.cfg.Arbiter)
 	if g != nil {

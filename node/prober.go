@@ -219,6 +219,8 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 		e.NoArbiter, e.Duplicates, e.GrantingAt = !resp.GetReachesArbiter(), resp.GetDuplicates(), 0
 		e.Domains, e.FailedStores, e.StoreErrors = resp.GetDomains(), resp.GetFailedStores(), resp.GetStoreErrors()
 		e.DomainQuotas = resp.GetDomainQuotas()
+		e.RequestedDomains = resp.GetRequestedDomains()
+		e.UsedDomains = resp.GetUsedDomains()
 		e.Security, e.Clients, e.RuleClients = resp.GetSecurity(), int(resp.GetClients()), resp.GetRuleClients()
 		e.ClientCapacity, e.ShortOfCPU = int(resp.GetClientCapacity()), resp.GetShortOfCpu()
 		e.ArbiterRoundTrip = time.Duration(resp.GetArbiterRoundTripUs()) * time.Microsecond

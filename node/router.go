@@ -29,7 +29,20 @@ type router struct {
 func (r *router) Open(
 	ctx context.Context, session leases.ID, domain string, on func(leases.Event),
 ) (leases.Session, error) {
-	return forward(r, func(to leases.Backend) (leases.Session, error) { return to.Open(ctx, session, domain, on) })
+	return forward(r, func(to leases.Backend) (leases.Session, error) {
+		s, err := to.Open(ctx, session, domain, on)
+		if err != nil {
+			return nil, err
+		}
+
+		// A domain that has just moved here must not be reached through the network from now on.
+		redirectedHere := domain != "" && to != r.backend && s.Info().Node == r.cfg.Name
+		if redirectedHere {
+			s.Close()
+			return r.backend.Open(ctx, session, domain, on)
+		}
+		return s, nil
+	})
 }
 
 // forward makes a call on this node, and follows a redirect.

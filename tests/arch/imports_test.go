@@ -114,7 +114,7 @@ var libraries = map[patterns]patterns{
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
 	"golang.org/x/...": "arbiter/replicated leases/clock internal/hostaddr internal/identity " +
 		"internal/protocol/registers " +
-		"internal/state/runstore internal/admission leases node transport/auth transport/server cmd/...",
+		"internal/state/runstore internal/admission leases node node/internal/domains transport/auth transport/server cmd/...",
 	"google.golang.org/...": "transport/... node/... cmd/coordd/internal/drill/... " +
 		"cmd/coordd/internal/cli cmd/coordd/internal/admincmd",
 }

@@ -77,6 +77,8 @@ type Peer struct {
 	DomainQuotas []*coorddv1.QuotaUse // as reported by the peer; read-only
 	Settings     map[string]string    // likewise
 	RuleClients  map[uint64]uint32    // likewise
+
+	RequestedDomains, UsedDomains []string // likewise
 }
 
 // New returns an empty Directory.

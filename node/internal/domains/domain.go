@@ -2,6 +2,7 @@ package domains
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -75,6 +76,8 @@ func (d *Domain) await(ctx context.Context) error {
 	}
 }
 
+func (d *Domain) isServed() bool { return isClosed(d.ready) && d.err == nil }
+
 // Covers implements lessor.Delegation.
 func (d *Domain) Covers(now clock.Instant, ttl time.Duration) error {
 	d.mu.Lock()
@@ -101,12 +104,13 @@ func (d *Domain) run() {
 	m := d.manager
 	defer d.running.Wait()
 	for d.ctx.Err() == nil {
-		select {
-		case <-m.closing:
+		// A failed request may have been granted. Abandoning it would block the domain for its TTL.
+		unresolved := d.Lessor == nil && d.failures > 0
+		if m.isClosing() && (!unresolved || !m.mayDelayStop()) {
 			d.leave()
 			return
-		default:
 		}
+
 		needTokens := d.Lessor != nil && d.Lessor.NeedsTokens(m.cfg.Cluster.Epoch())
 		var req *delegation.Request
 		var wake clock.Instant
@@ -131,9 +135,10 @@ func (d *Domain) run() {
 }
 
 func (d *Domain) sleep(until clock.Instant) {
-	var lowTokens <-chan struct{}
+	var lowTokens, closing <-chan struct{}
 	if d.Lessor != nil {
 		lowTokens = d.Lessor.LowTokens()
+		closing = d.manager.closing
 	}
 	ctx, cancel := context.WithCancel(d.ctx)
 	defer cancel()
@@ -141,7 +146,7 @@ func (d *Domain) sleep(until clock.Instant) {
 	select {
 	case <-ctx.Done():
 	case <-lowTokens:
-	case <-d.manager.closing:
+	case <-closing:
 	}
 }
 
@@ -216,7 +221,7 @@ func (d *Domain) lose(err error) {
 // releaseIfIdle releases the domain after IdleTimeout, and reports whether it did.
 func (d *Domain) releaseIfIdle() bool {
 	now, at := d.manager.cfg.Clock.Now(), d.Lessor.Changes().Position()
-	if at != d.lastChange || d.watchers.Load() > 0 {
+	if at != d.lastChange || d.watchers.Load() > 0 || d.manager.Demand.requests(d.name) {
 		d.lastChange, d.lastActive = at, now
 	}
 	if now.Sub(d.lastActive) < IdleTimeout {
@@ -225,19 +230,21 @@ func (d *Domain) releaseIfIdle() bool {
 	if _, frozen := d.Lessor.Freeze(true); !frozen {
 		return false
 	}
-	d.handOver(nil)
+	d.handOver(nil, false)
 	return true
 }
 
-// release frees a domain that is frozen and has no leases (D4), and reports whether it did.
-func (d *Domain) release() bool {
+// release frees a domain that is frozen and has no leases (D4).
+func (d *Domain) release() error {
 	var req *delegation.Request
 	d.update(func(m *delegation.Machine, _ clock.Instant) { req = m.Release(0) })
-	if err := d.send(req).Err; err != nil {
-		d.log.Warn("failed to release the domain", "err", err)
-		return false
+
+	err := d.send(req).Err
+	if err != nil && !errors.Is(err, leases.ErrNotHeld) { // an earlier try may have succeeded
+		return err
 	}
+
 	d.log.Info("released the domain")
 	d.manager.cfg.Ended.WithLabelValues("released").Inc()
-	return true
+	return nil
 }

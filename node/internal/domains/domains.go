@@ -1,6 +1,6 @@
 // Package domains runs the delegations of one node (section 9 of docs/design/protocol.md). It takes
 // a domain when it is first needed, keeps it renewed and supplied with tokens, and releases it when
-// it is idle or hands it over when the node stops.
+// it is idle. It hands the domain over when the node stops or another member suits it better.
 package domains
 
 import (
@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/singleflight"
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/delegation"
@@ -36,6 +37,9 @@ type Cluster interface {
 	HandOver(ctx context.Context, address string, h Handover) error
 	// Members returns this node and the members that it reaches.
 	Members() (self Member, others []Member)
+	// Probe updates what this node and a member know of each other. It reports whether the member
+	// responded in time and is not stopping.
+	Probe(member Member, timeout time.Duration) bool
 	// Silent returns the members that this node has not heard from recently.
 	Silent() []Member
 	// DomainTTL returns the TTL for a new delegation.
@@ -55,9 +59,16 @@ type Member struct {
 	Name, Site, Address string
 	Domains             int  // how many it holds
 	Expiring            bool // its certificate ends soon, or has ended
+	Stopping            bool
+	Requested, Used     []string // see Demand; sorted and read-only
 }
 
-// Config configures a Manager. All fields except Sites are required.
+// Staying removes the members that are stopping, in place.
+func Staying(members []Member) []Member {
+	return slices.DeleteFunc(members, func(o Member) bool { return o.Stopping })
+}
+
+// Config configures a Manager. All fields except Sites and Ephemeral are required.
 type Config struct {
 	Cluster     Cluster
 	MaxDomains  int
@@ -67,14 +78,23 @@ type Config struct {
 	Clock       clock.Clock
 	Log         *slog.Logger
 	Ended       *prometheus.CounterVec // counts delegations by how they ended
+
+	Ephemeral       bool // members stop together, and never return
+	ElectionTimeout time.Duration
 }
 
 // Manager holds a node's domains. It is safe for concurrent use.
 type Manager struct {
+	Demand *Demand
+
 	cfg     Config
 	ctx     context.Context // ends when the node stops
 	running sync.WaitGroup
 	closing chan struct{}
+	leaveBy clock.Instant // when a stopping node gives up retrying; set before closing is closed
+
+	probes    singleflight.Group // shares findResponsive between the domains
+	spreading sync.Mutex         // held while a domain moves to a less loaded member; acquired before mu
 
 	mu       sync.Mutex // guards the fields below and the closing of the channel above
 	domains  map[string]*Domain
@@ -86,7 +106,7 @@ type Manager struct {
 func New(ctx context.Context, cfg Config) *Manager {
 	return &Manager{
 		cfg: cfg, ctx: ctx, closing: make(chan struct{}), domains: map[string]*Domain{},
-		referred: map[string]clock.Instant{},
+		referred: map[string]clock.Instant{}, Demand: newDemand(cfg.MaxDomains),
 	}
 }
 
@@ -96,10 +116,31 @@ func (m *Manager) Close(ctx context.Context) error {
 	m.mu.Lock()
 	if !m.closed {
 		m.closed = true
+		m.leaveBy = m.cfg.Clock.Now().Add(leaveElections * m.cfg.ElectionTimeout)
 		close(m.closing)
 	}
 	m.mu.Unlock()
 	return await.Group(ctx, &m.running, "delegations")
+}
+
+func (m *Manager) isClosing() bool { return isClosed(m.closing) }
+
+func isClosed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}
+
+// Serves reports whether this node serves a domain. It does not block.
+func (m *Manager) Serves(name string) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	d := m.domains[name]
+	return d != nil && d.isServed()
 }
 
 // Find returns the domain if this node serves it, and nil if the domain is free. The error is a
@@ -115,7 +156,7 @@ func (m *Manager) Find(ctx context.Context, name string) (*Domain, error) {
 }
 
 // Take is like Find, but takes a free domain. It redirects to the site that the domain is pinned
-// to, or to another member if this one has too many domains. If all have, the error is
+// to, or to another member if this one is stopping or has too many domains. If all have, the error is
 // leases.ErrExhausted. So it is if this member has all the domains that quota allows.
 func (m *Manager) Take(ctx context.Context, name string, quota *leases.Quota) (*Domain, error) {
 	for {
@@ -131,7 +172,7 @@ func (m *Manager) Take(ctx context.Context, name string, quota *leases.Quota) (*
 		}
 		if err == nil {
 			err = d.await(ctx)
-		} else if other, ok := m.withRoom(name); ok && errors.Is(err, leases.ErrExhausted) {
+		} else if other, ok := m.withRoom(name); ok && (m.isClosing() || errors.Is(err, leases.ErrExhausted)) {
 			return nil, m.redirect(name, other.Address)
 		}
 		switch {
@@ -147,7 +188,7 @@ func (m *Manager) Take(ctx context.Context, name string, quota *leases.Quota) (*
 func (m *Manager) locate(ctx context.Context, name string) error {
 	_, others := m.cfg.Cluster.Members()
 	cached := m.cfg.Cluster.Cached(name)
-	if cached != nil && slices.ContainsFunc(others, func(o Member) bool {
+	if cached != nil && slices.ContainsFunc(Staying(others), func(o Member) bool {
 		return o.Address == string(cached.Attributes)
 	}) {
 		return m.redirect(name, string(cached.Attributes)) // it corrects the client if this is stale
@@ -185,7 +226,7 @@ func (m *Manager) pinnedElsewhere(domain string) []Member {
 		return nil
 	}
 	others = slices.DeleteFunc(others, func(o Member) bool { return o.Site != site || o.Expiring })
-	return m.successors(domain, self, others)
+	return m.successors(domain, self, Staying(others))
 }
 
 // awaitsPinnedSite reports whether to leave a free domain to its site. If the site does not take it
@@ -204,7 +245,7 @@ func (m *Manager) awaitsPinnedSite(domain string) bool {
 func (m *Manager) withRoom(domain string) (Member, bool) {
 	self, others := m.cfg.Cluster.Members()
 	site, pinned := m.cfg.Sites[domain]
-	for _, o := range m.successors(domain, self, others) {
+	for _, o := range m.successors(domain, self, Staying(others)) {
 		if o.Domains < m.cfg.MaxDomains && (!pinned || site != self.Site || o.Site == site) {
 			return o, true
 		}
@@ -281,12 +322,8 @@ func (m *Manager) served() (all []*Domain) {
 	held := slices.Collect(maps.Values(m.domains))
 	m.mu.Unlock()
 	for _, d := range held {
-		select {
-		case <-d.ready:
-			if d.err == nil {
-				all = append(all, d)
-			}
-		default:
+		if d.isServed() {
+			all = append(all, d)
 		}
 	}
 	slices.SortFunc(all, func(a, b *Domain) int { return strings.Compare(a.name, b.name) })

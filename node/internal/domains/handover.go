@@ -1,10 +1,10 @@
 package domains
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/delegation"
@@ -13,14 +13,13 @@ import (
 )
 
 const (
-	// moveDelay is how long a domain stays with a member before it moves to its pinned site. It
-	// keeps a site that comes and goes from moving the domain all the time.
-	moveDelay = 30 * time.Second
-	// UrgentMoveDelay replaces moveDelay at a member whose certificate is invalid. It spaces out failed handovers.
-	UrgentMoveDelay = 3 * time.Second
-	// maxSuccessors is how many members a delegate asks in turn.
-	maxSuccessors = 3
+	// leaveElections is the number of election timeouts for which a stopping ephemeral member retries.
+	leaveElections = 5
+	// leaveRetryDelay separates those tries.
+	leaveRetryDelay = 50 * time.Millisecond
 )
+
+var errNoSuccessor = errors.New("no other member is reachable")
 
 // Handover is the final state of a delegation whose delegate has stopped (D5).
 type Handover struct {
@@ -28,6 +27,8 @@ type Handover struct {
 	TTL    time.Duration
 	At     leases.Position // after the last change, so that watches continue
 	Leases []*leases.Lease
+
+	failed bool // no successor took it, so the delegate resumes
 }
 
 // Accept replaces a delegation and serves its leases. If ctx ends first, it keeps trying in the
@@ -38,96 +39,187 @@ func (m *Manager) Accept(ctx context.Context, h Handover) error {
 	switch {
 	case err != nil:
 		return err
-	case !started:
+	case !started && d.from.Token != h.Token: // otherwise the delegate is retrying
 		return &leases.UnavailableError{Reason: "the member is already requesting domain " + h.Name}
 	}
 	return d.await(ctx)
 }
 
-// successors sorts members by how well they suit a domain: those at its site first, because its
-// clients are probably there, and then those with the fewest domains.
-func (m *Manager) successors(domain string, self Member, others []Member) []Member {
-	site := cmp.Or(m.cfg.Sites[domain], self.Site)
-	distance := func(o Member) int {
-		if o.Site == site {
-			return 0
+// mayDelayStop reports whether a closing node may still retry. Fixed members do not: if several stop together,
+// the rest may have no majority.
+func (m *Manager) mayDelayStop() bool {
+	return m.cfg.Ephemeral && m.cfg.Clock.Now().Before(m.leaveBy)
+}
+
+// probe reports whether a member can take a domain now.
+func (m *Manager) probe(member Member) bool {
+	return m.cfg.Cluster.Probe(member, m.cfg.ElectionTimeout/4)
+}
+
+// findResponsive returns the names of the members that pass a probe. More of them may stop while one
+// probe times out, so it repeats until all that are left pass.
+func (m *Manager) findResponsive() map[string]bool {
+	_, members := m.cfg.Cluster.Members()
+	members = Staying(members)
+
+	for {
+		var mu sync.Mutex // guards passed
+		passed := map[string]bool{}
+
+		var probes sync.WaitGroup
+		for _, member := range members {
+			probes.Go(func() {
+				if m.probe(member) {
+					mu.Lock()
+					defer mu.Unlock()
+					passed[member.Name] = true
+				}
+			})
 		}
-		return 1
+		probes.Wait()
+
+		probed := len(members)
+		members = slices.DeleteFunc(members, func(o Member) bool { return !passed[o.Name] })
+		if len(members) == probed {
+			return passed
+		}
 	}
-	slices.SortFunc(others, func(a, b Member) int {
-		return cmp.Or(distance(a)-distance(b), a.Domains-b.Domains, cmp.Compare(a.Name, b.Name))
-	})
-	return others
+}
+
+// successorsAtStop returns every member that might take the domain from this stopping node, best first.
+func (d *Domain) successorsAtStop() []Member {
+	m := d.manager
+
+	var responsive map[string]bool
+	if m.cfg.Ephemeral {
+		shared, _, _ := m.probes.Do("", func() (any, error) { return m.findResponsive(), nil })
+		responsive = shared.(map[string]bool)
+	}
+
+	self, others := m.cfg.Cluster.Members()
+	successors := m.successors(d.name, self, others)
+	slices.SortStableFunc(
+		successors,
+		func(a, b Member) int { return trueFirst(responsive[a.Name], responsive[b.Name]) },
+	)
+
+	if d.Lessor.Stats().Leases > 0 { // a silent member may have just restarted
+		successors = append(successors, m.successors(d.name, self, m.cfg.Cluster.Silent())...)
+	}
+	if m.cfg.Ephemeral {
+		return Staying(successors)
+	}
+	return successors
 }
 
 // leave gives up the domain because the node is stopping.
 func (d *Domain) leave() {
-	self, others := d.manager.cfg.Cluster.Members()
+	m := d.manager
 	if d.Lessor == nil {
+		self, _ := m.cfg.Cluster.Members()
 		d.end(&leases.UnavailableError{Reason: self.Name + " is stopping"})
 		return
 	}
-	successors := d.manager.successors(d.name, self, others)
-	if d.Lessor.Stats().Leases > 0 { // a silent member may have just restarted
-		successors = append(successors, d.manager.successors(d.name, self, d.manager.cfg.Cluster.Silent())...)
+
+	successors := d.successorsAtStop() // first, so that requests do not wait for the probes
+	h, watched := d.freeze()
+
+	for {
+		err := d.giveUp(h, successors, watched)
+		if err == nil {
+			return
+		}
+
+		final := errors.Is(err, errNoSuccessor) || errors.Is(err, leases.ErrNotHeld)
+		retryAt := m.cfg.Clock.Now().Add(leaveRetryDelay)
+		if final || !m.mayDelayStop() || clock.Wait(m.ctx, m.cfg.Clock, retryAt) != nil {
+			d.reportFailure(h, err)
+			return
+		}
+		successors = d.successorsAtStop()
 	}
-	d.handOver(successors)
 }
 
-// move hands the domain over to the site that it is pinned to, or away from a member that no new client can
-// connect to. It reports whether it did.
-func (d *Domain) move() bool {
+// handOver stops serving and calls giveUp. If that fails, this node becomes its own successor.
+func (d *Domain) handOver(successors []Member, needed bool) {
 	m := d.manager
-	var better []Member
-	switch age := m.cfg.Clock.Now().Sub(d.servedAt); {
-	case age < UrgentMoveDelay:
-	case m.cfg.Cluster.HasInvalidCertificate():
-		self, others := m.cfg.Cluster.Members()
-		better = slices.DeleteFunc(m.successors(d.name, self, others), func(o Member) bool { return o.Expiring })
-	case age >= moveDelay:
-		better = m.pinnedElsewhere(d.name)
+	h, watched := d.freeze()
+
+	err := d.giveUp(h, successors, needed || watched)
+	if err == nil {
+		return
 	}
-	if len(better) == 0 || m.cfg.Cluster.InGrace() { // a grace period rejects the replacement (D5)
-		return false
+
+	h.failed = true
+	if _, _, startErr := m.start(h, m.cfg.MaxAccepted, nil); startErr != nil && m.isClosing() {
+		d.leave() // the node began to stop meanwhile
+		return
 	}
-	d.handOver(better)
-	return true
+	d.reportFailure(h, err)
 }
 
-// handOver stops serving and passes the leases to the first successor that takes them. Several may
-// try, but only one can replace the delegation. An unused domain is released instead. If that fails,
-// it is passed on too, because a successor keeps trying until the cluster serves again.
-func (d *Domain) handOver(successors []Member) {
-	m := d.manager
-	h := Handover{TTL: d.ttl}
+// freeze stops serving and renewing permanently (D5). It is idempotent.
+func (d *Domain) freeze() (h Handover, watched bool) {
+	h.TTL = d.ttl
 	h.Leases, _ = d.Lessor.Freeze(false)
 	h.At = d.Lessor.Changes().Position()
-	watched := d.watchers.Load() > 0
+	watched = d.watchers.Load() > 0
+
 	d.update(func(machine *delegation.Machine, _ clock.Instant) {
 		machine.Stop()
 		h.Ref = machine.Ref()
 	})
 	d.end(nil)
-	if len(h.Leases) == 0 && !watched && d.release() {
-		return
+	return h, watched
+}
+
+// giveUp passes a frozen domain to a successor or, if it has no leases, releases it. It prefers the release
+// unless the domain is needed. A successor helps after a failed release, because it keeps trying until the
+// cluster serves again.
+func (d *Domain) giveUp(h Handover, successors []Member, needed bool) error {
+	if len(h.Leases) > 0 {
+		return d.offer(h, successors)
 	}
-	err := errors.New("no other member is reachable")
-	for _, to := range successors[:min(len(successors), maxSuccessors)] {
+
+	if needed && d.offer(h, successors) == nil {
+		return nil
+	}
+
+	err := d.release()
+	if err != nil && !needed && d.offer(h, successors) == nil {
+		return nil
+	}
+	return err
+}
+
+// offer asks the successors in turn. Several may try, but only one can replace the delegation.
+func (d *Domain) offer(h Handover, successors []Member) error {
+	m := d.manager
+
+	err := errNoSuccessor
+	for _, to := range successors {
 		ctx, cancel := context.WithTimeout(m.ctx, requestTimeout)
 		err = m.cfg.Cluster.HandOver(ctx, to.Address, h)
 		cancel()
+
 		if err == nil {
 			d.log.Info("handed over the domain", "to", to.Name, "leases", len(h.Leases))
 			m.cfg.Ended.WithLabelValues("handed_over").Inc()
-			return
+			return nil
+		}
+		if errors.Is(err, leases.ErrNotHeld) {
+			return err
 		}
 	}
-	switch {
-	case len(h.Leases) > 0:
-		d.log.Warn("no member confirmed the handover; the domain's leases may end", "leases", len(h.Leases), "err", err)
-		m.cfg.Ended.WithLabelValues("lost").Inc()
-	case watched && d.release():
+	return err
+}
+
+func (d *Domain) reportFailure(h Handover, err error) {
+	if len(h.Leases) == 0 {
+		d.log.Warn("failed to release the domain", "err", err)
 		return
 	}
-	_, _, _ = m.start(h, m.cfg.MaxAccepted, nil) // unless this node is stopping, it can be its own successor
+
+	d.log.Warn("no member confirmed the handover; the domain's leases may end", "leases", len(h.Leases), "err", err)
+	d.manager.cfg.Ended.WithLabelValues("lost").Inc()
 }

@@ -1595,6 +1595,8 @@ type HelloResponse struct {
 	Settings           map[string]string      `protobuf:"bytes,31,rep,name=settings,proto3" json:"settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`                             // as in coordd.v1.Member
 	DataDirError       string                 `protobuf:"bytes,32,opt,name=data_dir_error,json=dataDirError,proto3" json:"data_dir_error,omitempty"`                                                                         // as in coordd.v1.Member
 	RuleClients        map[uint64]uint32      `protobuf:"bytes,33,rep,name=rule_clients,json=ruleClients,proto3" json:"rule_clients,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // divides clients by a hash of their policy rule
+	RequestedDomains   []string               `protobuf:"bytes,34,rep,name=requested_domains,json=requestedDomains,proto3" json:"requested_domains,omitempty"`                                                               // that the node's application asks to serve; sorted
+	UsedDomains        []string               `protobuf:"bytes,35,rep,name=used_domains,json=usedDomains,proto3" json:"used_domains,omitempty"`                                                                              // in which clients in the node's process have sessions; sorted
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1828,6 +1830,20 @@ func (x *HelloResponse) GetDataDirError() string {
 func (x *HelloResponse) GetRuleClients() map[uint64]uint32 {
 	if x != nil {
 		return x.RuleClients
+	}
+	return nil
+}
+
+func (x *HelloResponse) GetRequestedDomains() []string {
+	if x != nil {
+		return x.RequestedDomains
+	}
+	return nil
+}
+
+func (x *HelloResponse) GetUsedDomains() []string {
+	if x != nil {
+		return x.UsedDomains
 	}
 	return nil
 }
@@ -2337,7 +2353,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\x9e\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xee\n" +
 	"\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
@@ -2373,7 +2389,9 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0eagreed_unix_ms\x18\x1e \x01(\x03R\fagreedUnixMs\x12G\n" +
 	"\bsettings\x18\x1f \x03(\v2+.coordd.peer.v1.HelloResponse.SettingsEntryR\bsettings\x12$\n" +
 	"\x0edata_dir_error\x18  \x01(\tR\fdataDirError\x12Q\n" +
-	"\frule_clients\x18! \x03(\v2..coordd.peer.v1.HelloResponse.RuleClientsEntryR\vruleClients\x1a;\n" +
+	"\frule_clients\x18! \x03(\v2..coordd.peer.v1.HelloResponse.RuleClientsEntryR\vruleClients\x12+\n" +
+	"\x11requested_domains\x18\" \x03(\tR\x10requestedDomains\x12!\n" +
+	"\fused_domains\x18# \x03(\tR\vusedDomains\x1a;\n" +
 	"\rSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a>\n" +

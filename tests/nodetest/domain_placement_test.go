@@ -1,0 +1,329 @@
+package nodetest
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/arbiter/setup"
+	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node"
+)
+
+const (
+	// domainMoveTime is enough for a request to reach the delegate, and for the handover.
+	domainMoveTime = 2500 * time.Millisecond
+	// maxDomainPause is how long a handover may delay an acquire and its release.
+	maxDomainPause = 700 * time.Millisecond
+)
+
+// domainUser is a client in a member's process.
+type domainUser struct {
+	*Client
+	direct directCounts
+}
+
+func (c *Cluster) domainUser(i int) *domainUser {
+	u := new(domainUser)
+	u.Client = c.embed("user-"+c.Host(i), i, c.Node(i), &u.direct)
+	return u
+}
+
+// use acquires and releases a name in the domain, and reports whether that took the direct path.
+func (u *domainUser) use(domain string) bool {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+
+	began := time.Now()
+	before := u.direct.grants.Load()
+
+	h, err := u.Acquire(ctx, domain+"/"+u.Name)
+	if err == nil {
+		err = h.Release(ctx)
+	}
+	if took := time.Since(began); err != nil || took > maxDomainPause {
+		u.cluster.Violationf("%s used %s for %v, with error %v", u.Name, domain, took, err)
+	}
+	return u.direct.grants.Load() > before
+}
+
+// keepUsing uses each domain at an interval until stop is called.
+func (u *domainUser) keepUsing(interval time.Duration, domains ...string) (stop func()) {
+	ctx, cancel := context.WithCancel(u.cluster.t.Context())
+
+	var running sync.WaitGroup
+	for _, domain := range domains {
+		running.Go(func() {
+			for ctx.Err() == nil {
+				u.use(domain)
+				time.Sleep(interval)
+			}
+		})
+	}
+	return func() {
+		cancel()
+		running.Wait()
+	}
+}
+
+func (c *Cluster) requestDomain(i int, domain string) {
+	c.t.Helper()
+	c.expect("the request", c.Node(i).Domains().Request(domain), nil)
+	time.Sleep(domainMoveTime)
+}
+
+// wantKnownDelegate checks what every running member says about a domain.
+func (c *Cluster) wantKnownDelegate(domain string, delegate int) {
+	c.t.Helper()
+
+	for i := range c.Size() {
+		if c.Node(i) == nil {
+			continue
+		}
+
+		got, ok := c.Node(i).Domains().Delegate(domain)
+		if !ok || got.Name != c.Host(delegate) || got.Address != c.Addr(delegate) || got.Local != (i == delegate) {
+			c.t.Errorf("%s: got %+v, %v for %s, want %s", c.Host(i), got, ok, domain, c.Host(delegate))
+		}
+	}
+}
+
+// wantNoMoves checks that no delegation changes during d.
+func (c *Cluster) wantNoMoves(d time.Duration) {
+	c.t.Helper()
+
+	list := func() (refs []leases.Ref) {
+		page, err := c.Node(c.Leader()).List(c.within(time.Second), "", "", 100)
+		c.expect("the list", err, nil)
+
+		for _, l := range page.Leases {
+			refs = append(refs, leases.Ref{Name: l.Name, Token: l.Token})
+		}
+		return refs
+	}
+
+	before := list()
+	time.Sleep(d)
+	if after := list(); len(before) == 0 || !slices.Equal(before, after) {
+		c.t.Errorf("the delegations changed from %v to %v", before, after)
+	}
+}
+
+func TestRequestedDomainMovesWithItsLeases(t *testing.T) {
+	once(t, Config{}, func(c *Cluster) {
+		held := c.hold(c.Client("holder", ClientConfig{}), "@jobs/held")
+
+		c.requestDomain(1, "@jobs")
+		c.wantKnownDelegate("@jobs", 1)
+
+		c.requestDomain(2, "@jobs")
+		c.wantNoMoves(35 * time.Second)
+
+		c.Node(1).Domains().Withdraw("@jobs")
+		time.Sleep(domainMoveTime)
+		c.wantKnownDelegate("@jobs", 2)
+
+		c.requestDomain(1, "@jobs")
+		c.Stop(2)
+		c.wantDelegate("@jobs", 1)
+		c.expect("the release", held.Release(c.within(time.Second)), nil)
+	})
+}
+
+// The client reconnects during the handover, so the old delegate may redirect it to its own member.
+func TestClientTakesDirectPathWhenItsDomainArrives(t *testing.T) {
+	once(t, Config{}, func(c *Cluster) {
+		users := []*domainUser{c.domainUser(0), c.domainUser(1), c.domainUser(2)}
+		leader := c.Leader()
+
+		for turn := range 6 {
+			i := (leader + turn) % len(users)
+
+			stop := users[i].keepUsing(5*time.Millisecond, "@jobs")
+			c.requestDomain(i, "@jobs")
+			stop()
+
+			if !users[i].use("@jobs") {
+				c.t.Errorf("turn %d: the client at %s still uses the network", turn, c.Host(i))
+			}
+			c.Node(i).Domains().Withdraw("@jobs")
+		}
+	})
+}
+
+func TestRequestedDomainIsTakenAndKeptWithoutUse(t *testing.T) {
+	once(t, Config{Configure: func(c *node.Config) { c.MaxDomains = 1 }}, func(c *Cluster) {
+		domains := c.Node(0).Domains()
+		if got, ok := domains.Delegate("@jobs"); ok {
+			c.t.Errorf("got %+v for a free domain", got)
+		}
+
+		c.requestDomain(0, "@jobs")
+		c.expect("a repeated request", domains.Request("@jobs"), nil)
+		c.expect("a lease name", domains.Request("@jobs/1"), leases.ErrInvalid)
+		c.expect("a second domain", domains.Request("@mail"), leases.ErrExhausted)
+
+		c.requestDomain(1, "@jobs")
+		c.wantNoMoves(65 * time.Second)
+
+		c.Crash(0)
+		time.Sleep(domainTTL + 6*time.Second)
+		c.wantKnownDelegate("@jobs", 1)
+	})
+}
+
+func TestRequestCrossesSitesUnlessDomainIsPinned(t *testing.T) {
+	config := TwoSites()
+	config.Configure = func(c *node.Config) { c.DomainSites = map[string]string{"@pinned": "b"} }
+
+	once(t, config, func(c *Cluster) {
+		k := c.Client("holder", ClientConfig{Site: "b", Nodes: []int{2}})
+		for _, domain := range []string{"@pinned", "@jobs"} {
+			c.hold(k, domain+"/held")
+			c.requestDomain(0, domain)
+		}
+		c.wantDelegate("@jobs", 0)
+		c.wantDelegate("@pinned", 2)
+
+		c.requestDomain(3, "@pinned")
+		c.wantDelegate("@pinned", 3)
+	})
+}
+
+func TestRequestedDomainMovesInFallbackMode(t *testing.T) {
+	once(t, TwoSites(), func(c *Cluster) {
+		held := c.hold(c.Client("holder", ClientConfig{}), "@jobs/held")
+		time.Sleep(3 * time.Second)
+
+		_, err := c.Node(c.Leader()).Handover(c.within(time.Minute), string(authority.Fallback))
+		c.expect("the handover", err, nil)
+
+		c.requestDomain(3, "@jobs")
+		time.Sleep(domainMoveTime) // for the members' reports
+		c.wantKnownDelegate("@jobs", 3)
+		c.expect("the release", held.Release(c.within(time.Second)), nil)
+	})
+}
+
+func TestSharedDomainsSpreadWithinTheirSite(t *testing.T) {
+	once(t, Config{Nodes: 4, Sites: []string{"a", "a", "a", "b"}}, func(c *Cluster) {
+		own := []string{"@own1", "@own2", "@own3", "@own4"}
+		shared := []string{"@s1", "@s2", "@s3", "@s4"}
+
+		defer c.domainUser(0).keepUsing(time.Second, slices.Concat(own, shared)...)()
+		time.Sleep(time.Second)
+		stopSharing := c.domainUser(3).keepUsing(time.Second, shared...)
+		time.Sleep(15 * time.Second)
+
+		counts := make([]int, c.Size())
+		for _, domain := range shared {
+			counts[c.delegate(domain)]++
+		}
+		if want := []int{0, 2, 2, 0}; !slices.Equal(counts, want) {
+			c.t.Errorf("got %v shared domains per member, want %v", counts, want)
+		}
+		for _, domain := range own {
+			c.wantDelegate(domain, 0)
+		}
+		c.wantNoMoves(35 * time.Second)
+
+		stopSharing()
+		c.Stop(3)
+		time.Sleep(10 * time.Second)
+		for _, domain := range shared {
+			c.wantDelegate(domain, 0) // their only user
+		}
+	})
+}
+
+// ephemeralDelegates starts three members. The others are spares, because New waits until all vote.
+func ephemeralDelegates(size int) Config {
+	return Config{
+		Nodes: 3, Spare: size - 3, Arbiter: &setup.Settings{},
+		Configure: func(c *node.Config) { c.Ephemeral = true },
+	}
+}
+
+// stopAndDisconnect stops the first n members at random times within a period. Packets to a stopped
+// member are dropped, as for a deleted pod.
+func (c *Cluster) stopAndDisconnect(n int, period time.Duration) {
+	var stops sync.WaitGroup
+	for i := range n {
+		delay := c.between(0, period)
+		stops.Go(func() {
+			time.Sleep(delay)
+			c.Stop(i)
+
+			time.Sleep(5 * time.Millisecond) // its connections close first
+			c.Partition([]string{c.Host(i)}, c.others(i))
+		})
+	}
+	stops.Wait()
+}
+
+func TestDomainsReachMembersThatStay(t *testing.T) {
+	for _, size := range []struct{ from, to int }{{6, 3}, {12, 2}} {
+		t.Run(fmt.Sprintf("%d to %d", size.from, size.to), func(t *testing.T) {
+			explore(t, scenario{config: ephemeralDelegates(size.from), cost: uint64(size.from), run: func(c *Cluster) {
+				for i := range size.from {
+					c.Restart(i)
+					c.expect("readiness", c.Node(i).WaitReady(c.within(time.Minute)), nil)
+				}
+
+				stopping := size.from - size.to
+				user := c.domainUser(size.from - 1)
+
+				var domains []string
+				for i := range stopping {
+					domains = append(domains, fmt.Sprint("@d", i))
+					c.expect("the request", c.Node(i).Domains().Request(domains[i]), nil)
+				}
+				time.Sleep(domainMoveTime)
+
+				var held []*Hold
+				for _, domain := range domains[1:] { // the first is usually empty
+					held = append(held, c.hold(user.Client, domain+"/held"))
+				}
+
+				stop := user.keepUsing(50*time.Millisecond, domains...)
+				c.stopAndDisconnect(stopping, c.between(time.Millisecond, time.Second))
+				time.Sleep(time.Second)
+				stop()
+
+				for _, h := range held {
+					if s, err := user.Get(c.within(time.Second), h.Name()); err != nil || !s.Held {
+						c.Violationf("%s: got %+v, %v, want it held", h.Name(), s, err)
+					}
+				}
+			}})
+		})
+	}
+}
+
+func TestLastMembersReleaseTheirEmptyDomains(t *testing.T) {
+	config := ephemeralDelegates(4)
+
+	explore(t, scenario{config: config, cost: 5, run: func(c *Cluster) {
+		domains := []string{"@d0", "@d1", "@d2"}
+		for _, domain := range domains {
+			for i := range config.Nodes {
+				c.expect("the request", c.Node(i).Domains().Request(domain), nil)
+			}
+		}
+		time.Sleep(c.between(2*time.Second, 3*time.Second))
+		c.stopAndDisconnect(config.Nodes, 50*time.Millisecond)
+
+		c.Start(3)
+		c.expect("readiness", c.Node(3).WaitReady(c.within(domainTTL/2)), nil)
+
+		for _, domain := range domains {
+			if s, err := c.Node(3).Get(c.within(time.Second), domain); err != nil || s.Held {
+				c.Violationf("%s: got %+v, %v, want it free", domain, s, err)
+			}
+		}
+	}})
+}
