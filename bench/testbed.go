@@ -180,18 +180,25 @@ func (b *testbed) awaitLeader(ctx context.Context, find func(context.Context) (i
 func (b *testbed) cpu() (d time.Duration) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	pids := []int{os.Getpid()}
+
+	d = processCPU(os.Getpid())
 	for _, p := range b.processes {
-		pids = append(pids, p.PID)
-	}
-	for _, pid := range pids {
-		stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-		_, rest, _ := strings.Cut(string(stat), ") ")
-		if fields := strings.Fields(rest); len(fields) > 12 {
-			user, _ := strconv.Atoi(fields[11])
-			system, _ := strconv.Atoi(fields[12])
-			d += time.Duration(user+system) * harness.Tick
-		}
+		d += processCPU(p.PID)
 	}
 	return d
+}
+
+// processCPU returns the CPU time that a process has used, or 0 if it has exited.
+func processCPU(pid int) time.Duration {
+	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	_, rest, _ := strings.Cut(string(stat), ") ")
+
+	fields := strings.Fields(rest)
+	if len(fields) <= 12 {
+		return 0
+	}
+
+	user, _ := strconv.Atoi(fields[11])
+	system, _ := strconv.Atoi(fields[12])
+	return time.Duration(user+system) * harness.Tick
 }
