@@ -63,7 +63,7 @@ const ClientsPerCPU = admission.ClientsPerCPU
 // Config configures a node. Name and Listen are required, as is either DataDir or InMemory.
 type Config struct {
 	// Name identifies the member: 1 to 63 letters, digits, - and _. Two processes must never run
-	// under the same name at the same time.
+	// under the same name at the same time. An ephemeral member defaults to its host name and a random suffix.
 	Name string
 	// Site is the node's failure domain, such as "aws" or "azure-west".
 	Site string
@@ -77,7 +77,9 @@ type Config struct {
 	// Arbiter. The first member records the setting in the arbiter, and all later ones must match it.
 	Ephemeral bool
 	// Listen is the TCP address for clients and members. Advertise is the address given to them
-	// (default: the listen address).
+	// (default: the listen address). If Listen is a wildcard, an ephemeral member advertises its host's only
+	// IPv4 address, or else its only IPv6 address, ignoring loopback and link-local ones. With several, set
+	// Advertise. With port 0, it also listens only on that address.
 	Listen, Advertise string
 	// HTTP is the optional TCP address for the JSON API, the status page, metrics and health checks.
 	// It follows the same rules as Listen: see TLS.
@@ -163,7 +165,8 @@ type Config struct {
 	// Gossip is the optional IP address and port (UDP and TCP) for gossip. Gossip only speeds up
 	// the discovery of addresses; correctness never depends on it. It does not use Network.
 	Gossip string
-	// GossipAdvertise is the host:port given to other members (default: Gossip).
+	// GossipAdvertise is the host:port given to other members (default: Gossip). If Gossip is a wildcard,
+	// an ephemeral member uses the host of Advertise.
 	GossipAdvertise string
 	// GossipKeyring is a file of encryption keys shared by all members; see gossip.LoadKeyring. It
 	// is required for a non-loopback address unless Insecure is set.
@@ -199,6 +202,10 @@ var validName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}$`)
 // name fields, such as Config.MaxTTL. An empty Value means that the field is required.
 func (c *Config) Validate() error {
 	c.setDefaults()
+	if err := c.setEphemeralDefaults(hostaddr.Own); err != nil {
+		return err
+	}
+
 	var problems []error
 	reject := func(field, value, want string) {
 		problems = append(problems, &leases.InvalidError{Field: field, Value: value, Want: want})
@@ -381,7 +388,7 @@ func (c *Config) validateAdvertise() error {
 	case c.Advertise == "" && net.ParseIP(host) == nil:
 		host = "" // unknown until Start resolves Listen
 	}
-	return c.TLS.CheckMember(host)
+	return c.TLS.CheckMember(c.certifiedHost(host))
 }
 
 // sharedSettings returns the flags that make a job's outcome depend on the member if they differ.

@@ -68,7 +68,7 @@ func newParts(e *env) parts {
 		journal: new(journal), levels: new(levelNegotiator), floors: new(floorKeeper), links: new(linkChecker),
 	}
 	connections := maxConnections()
-	e.gate = admission.NewGate(min(admission.MaxUnauthenticated, connections), e.cfg.Policy.CheckRevoked, e.log)
+	e.gate = admission.NewGate(min(admission.MaxUnauthenticated, connections), e.cfg.checkPeerCertificate, e.log)
 	e.gate.Total = connections
 	e.gate.LimitMemory(e.cfg.MemoryLimit)
 	e.clientCalls = arbiterqueue.New(e.ctx, ruleOf)

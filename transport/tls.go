@@ -22,6 +22,7 @@ import (
 type TLS struct {
 	Server *tls.Config // for listening; clients may leave it nil
 	// Client is for dialing. Leave ServerName empty to verify each server against the dialed host.
+	// The certificate that ephemeral members share is then valid at any host.
 	Client *tls.Config
 	// Token, if set, returns the OIDC token that identifies a client. It is called concurrently, for
 	// each call and every second for each session, so it must cache the token. Members leave it nil.
@@ -54,14 +55,22 @@ func (t *TLS) CheckMember(host string) error {
 }
 
 func checkMember(leaf *x509.Certificate, host string) error {
-	err := mux.VerifyMember([][]*x509.Certificate{{leaf}})
-	if err == nil && !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageClientAuth) {
-		err = errors.New("it lacks the extended key usage clientAuth")
+	if err := mux.VerifyMember([][]*x509.Certificate{{leaf}}); err != nil {
+		return err
 	}
-	if err == nil && host != "" {
-		err = leaf.VerifyHostname(host)
+
+	ephemeral := host == mux.EphemeralHost
+	switch {
+	case !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageClientAuth):
+		return errors.New("it lacks the extended key usage clientAuth")
+	case ephemeral && !mux.IsEphemeral(leaf):
+		return fmt.Errorf("it lacks the host %s, which makes it valid at any address", mux.EphemeralHost)
+	case !ephemeral && mux.IsEphemeral(leaf):
+		return fmt.Errorf("its host %s is only for ephemeral members that start with it", mux.EphemeralHost)
+	case host == "":
+		return nil
 	}
-	return err
+	return leaf.VerifyHostname(host)
 }
 
 // CertificateStatus describes the certificate from LoadTLS.

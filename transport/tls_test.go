@@ -194,6 +194,55 @@ func TestServerNameIsTheDialedHost(t *testing.T) {
 	}
 }
 
+func TestEphemeralCertificateSkipsOnlyTheHostCheck(t *testing.T) {
+	ca, other := newTestCA(t), newTestCA(t)
+	constrained := newTestCA(t)
+	constrained.cert.Subject.CommonName = "constrained"
+	constrained.cert.PermittedDNSDomains = []string{"example.com"}
+	constrained.chain = [][]byte{ca.sign(constrained.cert, constrained.key)}
+
+	for _, tt := range []struct {
+		want   string
+		issuer *testCA
+		change func(server *x509.Certificate, client *tls.Config)
+	}{
+		{"<nil>", ca, func(*x509.Certificate, *tls.Config) {}},
+		{"not issued by the configured CA", other, func(*x509.Certificate, *tls.Config) {}},
+		{"not permitted", constrained, func(*x509.Certificate, *tls.Config) {}},
+		{"lacks the URI", ca, func(s *x509.Certificate, _ *tls.Config) { s.URIs = nil }},
+		{"key usage", ca, func(s *x509.Certificate, _ *tls.Config) { s.ExtKeyUsage = s.ExtKeyUsage[:1] }},
+		{"127.0.0.1", ca, func(s *x509.Certificate, _ *tls.Config) { s.DNSNames[0] = "*.coordd.invalid" }},
+		{"not n1.example", ca, func(_ *x509.Certificate, c *tls.Config) { c.ServerName = "n1.example" }},
+		{"expired", ca, func(s *x509.Certificate, c *tls.Config) {
+			c.Time = func() time.Time { return s.NotAfter.Add(time.Minute) }
+		}},
+		{"refused 1 chain", ca, func(_ *x509.Certificate, c *tls.Config) {
+			c.VerifyConnection = func(s tls.ConnectionState) error {
+				return fmt.Errorf("refused %d chain", len(s.VerifiedChains))
+			}
+		}},
+		{"refused 1 certificate with 1 chain", ca, func(_ *x509.Certificate, c *tls.Config) {
+			c.VerifyPeerCertificate = func(raw [][]byte, chains [][]*x509.Certificate) error {
+				return fmt.Errorf("refused %d certificate with %d chain", len(raw), len(chains))
+			}
+		}},
+	} {
+		client := ca.load("client").Client
+		n := serve(t, &backend{}, withTLS(tt.issuer.load("app", func(c *x509.Certificate) {
+			c.IPAddresses, c.DNSNames = nil, []string{mux.EphemeralHost}
+			tt.change(c, client)
+		})))
+
+		conn, err := mux.Dial(timeout(t, 10*time.Second), transport.TCP().Dial, n.addr, client, mux.ProtoGRPC)
+		if err == nil {
+			conn.Close()
+		}
+		if !strings.Contains(fmt.Sprint(err), tt.want) {
+			t.Errorf("got %v, want %q", err, tt.want)
+		}
+	}
+}
+
 func TestMissingServerConfigDoesNotAllowPlaintext(t *testing.T) {
 	n := serve(t, &backend{}, withTLS(&transport.TLS{}))
 	if _, err := dial(t, transport.DialConfig{Addrs: []string{n.addr}}).Open(timeout(t, 10*time.Second),

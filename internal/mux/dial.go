@@ -34,8 +34,8 @@ const sameRelease = "run the same release on all members"
 type DialFunc func(ctx context.Context, addr string) (net.Conn, error)
 
 // Dial connects to the mux at addr. Unless t is nil, it negotiates proto over TLS and verifies the
-// server against t.ServerName or else addr's host. Some rejections arrive only with the first read,
-// which then returns a descriptive error. Closing the connection never blocks.
+// server against t.ServerName or else addr's host (see VerifyHost). Some rejections arrive only with the
+// first read, which then returns a descriptive error. Closing the connection never blocks.
 func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto string) (net.Conn, error) {
 	raw, err := dial(ctx, addr)
 	if err != nil {
@@ -44,6 +44,9 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 	if t == nil {
 		return &dialedConn{Conn: raw, plaintext: true}, nil
 	}
+
+	verifier := &serverVerifier{config: t}
+	callerVerifies := t.InsecureSkipVerify
 	t = t.Clone()
 	t.MinVersion = tls.VersionTLS13
 	t.NextProtos = append([]string{proto}, admission.ClientProtocols(ctx, raw)...)
@@ -52,18 +55,26 @@ func Dial(ctx context.Context, dial DialFunc, addr string, t *tls.Config, proto 
 			raw.Close()
 			return nil, fmt.Errorf("no host name to verify the certificate against: %w", err)
 		}
+		if !callerVerifies {
+			verifier.install(t)
+		}
 	}
+
 	tc := tls.Client(raw, t)
 	if err := tc.HandshakeContext(ctx); err != nil {
 		raw.Close()
 		return nil, explain(err)
 	}
-	// A config with InsecureSkipVerify does its own verification.
-	if err := VerifyMember(tc.ConnectionState().VerifiedChains); err != nil && !t.InsecureSkipVerify {
+
+	chains := verifier.chains
+	if chains == nil { // the verifier was not installed
+		chains = tc.ConnectionState().VerifiedChains
+	}
+	if err := VerifyMember(chains); err != nil && !callerVerifies {
 		raw.Close()
 		return nil, errs.Errorf(errors.Join(ErrTLS, err), "the server's certificate is %v", err)
 	}
-	if err := admission.Verified(raw.LocalAddr(), tc.ConnectionState().VerifiedChains); err != nil {
+	if err := admission.Verified(raw.LocalAddr(), chains); err != nil {
 		return nil, errs.Errorf(ErrTLS, "%v", err)
 	}
 	if got := tc.ConnectionState().NegotiatedProtocol; got != proto {

@@ -26,6 +26,9 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
+// EphemeralHost is the host that makes a member certificate valid at any address.
+const EphemeralHost = mux.EphemeralHost
+
 // backdate lets a machine with a slow clock accept a new certificate.
 const backdate = 5 * time.Minute
 
@@ -76,6 +79,24 @@ func CreateCA(dir string, lifetime time.Duration) (Files, error) {
 // hosts decide which members the holder may speak for.
 func Member(dir, name string, lifetime time.Duration, hosts ...string) (Files, error) {
 	return issue(dir, name, lifetime, true, hosts)
+}
+
+// EphemeralMember is like Member, but coordd also accepts the certificate at any other address, so hosts may be empty.
+func EphemeralMember(dir, name string, lifetime time.Duration, hosts ...string) (Files, error) {
+	f := paths(dir, name)
+	if old, err := tls.LoadX509KeyPair(f.Cert, f.Key); err == nil {
+		// A renewal must not let the key of one member speak for all.
+		if !mux.IsEphemeral(old.Leaf) {
+			return Files{}, errs.Errorf(leases.ErrInvalid,
+				"cannot renew %s: it is not for ephemeral members; choose another name, or remove it and %s",
+				f.Cert, f.Key)
+		}
+		if len(hosts) == 0 {
+			return Member(dir, name, lifetime)
+		}
+	}
+
+	return Member(dir, name, lifetime, append(slices.Clone(hosts), EphemeralHost)...)
 }
 
 // Client writes NAME.pem and NAME.key, with the common name NAME, signed by the CA in dir. The

@@ -79,11 +79,28 @@ func TestFilesWorkInHandshakes(t *testing.T) {
 	}
 }
 
+func TestEphemeralMemberKeepsItsHosts(t *testing.T) {
+	dir := t.TempDir()
+	must(pki.CreateCA(dir, time.Hour))
+
+	want := []string{"app.svc", pki.EphemeralHost}
+	for i, f := range []pki.Files{
+		must(pki.EphemeralMember(dir, "app", time.Hour, "app.svc")),
+		must(pki.EphemeralMember(dir, "app", time.Hour)),
+		must(pki.Member(dir, "app", time.Hour)),
+	} {
+		if !reflect.DeepEqual(f.Hosts, want) {
+			t.Errorf("after %d renewals: got %q, want %q", i, f.Hosts, want)
+		}
+	}
+}
+
 func TestBadInputChangesNothing(t *testing.T) {
 	dir, expired := t.TempDir(), t.TempDir()
 	must(pki.CreateCA(dir, time.Hour))
 	must(pki.CreateCA(expired, -time.Minute))
 	must(pki.Client(dir, "billing", time.Hour))
+	must(pki.Member(dir, "fixed", time.Hour, "10.0.0.1"))
 	contents := func() map[string]string {
 		files := map[string]string{}
 		for _, path := range must(filepath.Glob(filepath.Join(dir, "..", "*", "*"))) {
@@ -102,6 +119,7 @@ func TestBadInputChangesNothing(t *testing.T) {
 	rejected(pki.Client(t.TempDir(), "a", time.Hour))
 	rejected(pki.Client(expired, "a", time.Hour))
 	rejected(pki.Member(dir, "n1", time.Hour))
+	rejected(pki.EphemeralMember(dir, "fixed", time.Hour))
 	rejected(pki.Member(dir, "billing", time.Hour, "10.0.0.1"))
 	for _, name := range []string{"", "ca", "CA", "../a", "a b", strings.Repeat("a", 65)} {
 		rejected(pki.Client(dir, name, time.Hour))

@@ -50,8 +50,8 @@ func (a peerAuthenticator) verify(ctx context.Context, msg any) error {
 	chains := verifiedChains(ctx)
 	err := mux.VerifyMember(chains)
 	if address := a.senderAddress(msg); err == nil && address != "" {
-		host, _, _ := net.SplitHostPort(address) // a malformed address matches no certificate
-		err = chains[0][0].VerifyHostname(host)
+		host, _, _ := net.SplitHostPort(address) // a malformed address matches no host
+		err = mux.VerifyHost(chains[0][0], host)
 	}
 	if err != nil {
 		return notMemberError(err)

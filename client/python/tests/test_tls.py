@@ -324,3 +324,8 @@ def test_host_names(
         if not matches:
             stack.enter_context(pytest.raises(coordd.AccessDenied, match="mismatch"))
         stack.enter_context(coordd.Client(f"{host}:{member.port}", **valid).lease("job"))
+
+
+@pytest.mark.parametrize("name, matches", [("ephemeral.coordd.invalid", True), ("*.coordd.invalid", False)])
+def test_ephemeral_certificate_is_valid_at_any_address(name: str, matches: bool) -> None:
+    assert _tls.names_host((("DNS", name),), "10.1.0.7") == matches

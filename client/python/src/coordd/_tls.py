@@ -18,6 +18,7 @@ from ._threads import call_off_hub, now
 PEM_CERTIFICATE = re.compile(rb"^-----BEGIN CERTIFICATE-----(.*?)^-----END CERTIFICATE-----", re.M | re.S)
 EXTENDED_KEY_USAGE, SERVER_AUTH = bytes.fromhex("551d25"), bytes.fromhex("2b06010505070301")  # OIDs
 MEMBER_URI = "coordd://member"
+EPHEMERAL_HOST = "ephemeral.coordd.invalid"  # makes a member certificate valid at any address
 TICKET = re.compile(r"coordd-ticket/[0-9a-f]{40}")
 REFRESH_WAIT = 0.1
 KEEP_TICKET = 1.0  # seconds after a response had it
@@ -173,8 +174,10 @@ def await_server_hello(tls: ssl.SSLSocket, on_queued: Callable[[], None]) -> Non
 
 
 def names_host(names: object, host: str) -> bool:
-    """Report whether a certificate's alternative names include host, as in RFC 9525."""
+    """Report whether a certificate's alternative names include host, as in RFC 9525, or EPHEMERAL_HOST."""
     assert isinstance(names, tuple)
+    if ("DNS", EPHEMERAL_HOST) in names:
+        return True
     try:
         address = ipaddress.ip_address(host)
     except ValueError:

@@ -19,6 +19,7 @@ func NewCert() *cobra.Command {
 If the files exist, the command keeps the key and replaces the certificate
 atomically. Running processes reload it. A certificate never outlives its CA.`
 	var hosts []string
+	var ephemeral bool
 	ca := certCommand(3650, &cobra.Command{
 		Use: "ca", Short: "Create a certificate authority", Args: cobra.NoArgs,
 		Long: `Writes ca.pem and ca.key, unless either exists. Copy ca.pem to every machine.
@@ -28,14 +29,20 @@ Anyone with ca.key can act as a member, so keep it off those machines.`,
 	member := certCommand(365, &cobra.Command{
 		Use: "member NAME", Short: "Create or renew a member certificate", Args: cobra.ExactArgs(1),
 		Long: `Writes NAME.pem and NAME.key. The certificate is valid only for the given hosts.
-List the member's advertised host and any other by which it is dialed.` + renewal,
+List the member's advertised host and any other by which it is dialed. With
+--ephemeral, it is valid at any address, and only HTTPS clients need a host.` + renewal,
 		Example: `  coordd cert member n1 --host 10.0.0.1 --host n1.example.com
-  coordd cert member n1    # renew with the same hosts`,
+  coordd cert member n1    # renew with the same hosts
+  coordd cert member payments --ephemeral --host payments.default.svc`,
 	}, func(dir, name string, lifetime time.Duration) (pki.Files, error) {
+		if ephemeral {
+			return pki.EphemeralMember(dir, name, lifetime, hosts...)
+		}
 		return pki.Member(dir, name, lifetime, hosts...)
 	})
 	member.Flags().StringSliceVar(&hosts, "host", nil,
 		"the member's `hosts`: DNS names or IP addresses, comma-separated")
+	member.Flags().BoolVar(&ephemeral, "ephemeral", false, "create one certificate for all ephemeral members")
 	client := certCommand(365, &cobra.Command{
 		Use: "client NAME", Short: "Create or renew a client certificate", Args: cobra.ExactArgs(1),
 		Long:    `Writes NAME.pem and NAME.key, with the common name NAME.` + renewal,
