@@ -43,7 +43,8 @@ func NewInit() *cobra.Command {
 		Use:   "init FILE",
 		Short: "Prepare a cluster's stores, certificates and configuration",
 		Long: `Reads a file that lists the members, stores and clients. It checks and initializes
-the stores, and writes a directory for each member and client.
+the stores, and writes a directory for each member and client. With the line
+"ephemeral: true", each listed member stands for replicas that share its directory.
 
 Keep the output directory, and run the command again after you edit the file. It
 never replaces the CA, and never initializes stores a second time.`,
@@ -94,7 +95,7 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 		info, err := initStores(ctx, s, progress, v.warn)
 		if err != nil {
 			return v, admincmd.ChangeError(flagset.Keys.Rename(err))
-		} else if ids, err = o.dir.create(info); err != nil {
+		} else if ids, err = o.dir.create(info, s.ephemeral); err != nil {
 			return v, err
 		}
 	} else { // failures are only warnings, so that an outage cannot block a renewal
@@ -106,6 +107,7 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 		}
 	}
 	v.Dir, v.ArbiterID, v.ClusterID, v.Survival = string(o.dir), ids.ArbiterID, ids.ClusterID, survival(s)
+	v.Ephemeral = s.ephemeral
 	if v.Members, v.Clients, err = o.writeAll(s, ids); err != nil {
 		return v, err
 	}
@@ -115,8 +117,12 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 		}
 	}
 	for _, name := range o.dir.unlisted("member", s.members) {
-		v.warn("%s is no longer listed; run coordd remove %[1]s, add member:%[1]s to revoked under policy, "+
-			"and delete %s", name, o.dir.path("members", name))
+		remove := "run coordd remove " + name
+		if s.ephemeral {
+			remove = "stop its replicas"
+		}
+		v.warn("%s is no longer listed; %s, add member:%[1]s to revoked under policy, and delete %[3]s",
+			name, remove, o.dir.path("members", name))
 	}
 	for _, name := range o.dir.unlisted("client", s.clients) {
 		v.warn("%s is no longer listed, and the policy has lost its rule; delete %s", name, o.dir.path("clients", name))
@@ -150,6 +156,9 @@ func survival(s spec) *coorddv1.Survival {
 	var members []*coorddv1.Member
 	for _, m := range s.members {
 		members = append(members, &coorddv1.Member{Name: m.name, Site: m.site, Reachable: true})
+		if s.ephemeral { // the output says that it assumes two
+			members = append(members, &coorddv1.Member{Name: m.name + "#2", Site: m.site, Reachable: true})
+		}
 	}
 	var stores []*coorddv1.ArbiterHealth
 	for _, r := range s.stores {
@@ -165,6 +174,7 @@ type view struct {
 	Dir       string             `json:"dir"`
 	ArbiterID string             `json:"arbiter_id"`
 	ClusterID string             `json:"cluster_id"`
+	Ephemeral bool               `json:"ephemeral"`
 	Survival  *coorddv1.Survival `json:"survival"`
 	Warnings  []string           `json:"warnings,omitempty"`
 	Members   []directory        `json:"members"`
@@ -179,10 +189,18 @@ func (v view) WriteText(w io.Writer) {
 	for _, warning := range v.Warnings {
 		fmt.Fprintln(w, "Warning:", warning)
 	}
-	fmt.Fprintf(w, "\nThis layout %s.\n", health.DescribeSurvival(v.Survival))
+
+	layout := "This layout"
+	if v.Ephemeral {
+		layout = "With two replicas of each member, this layout"
+	}
+	fmt.Fprintf(w, "\n%s %s.\n", layout, health.DescribeSurvival(v.Survival))
 	fmt.Fprintf(w, "Back up %s and keep it private: it has the CA's key and the cluster's IDs.\n\n", v.Dir)
 	cli.WriteTable(w, "COPY\tTO\tTHEN", slices.Concat(v.Members, v.Clients), func(d directory) []string {
 		host, _, _ := flagset.SplitAddress(d.Address) // empty for a client
+		if v.Ephemeral && host != "" {
+			host = "every replica"
+		}
 		return []string{d.Path, cmp.Or(host, "the client's machines"), d.nextStep()}
 	})
 }

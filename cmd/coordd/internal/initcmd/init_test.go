@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/arbiter/check"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/servecmd"
+	"github.com/coordd/coordd/internal/configfile"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 )
 
@@ -141,6 +142,31 @@ func TestRunAgain(t *testing.T) {
 	f.wantRefusal("settings cannot change")
 }
 
+func TestEphemeral(t *testing.T) {
+	f := newFixture(t)
+	t.Setenv("COORDD_ADVERTISE", "10.9.9.9:7420") // a replica's address, which the file does not list
+	f.edit(`- {name: a, site: aws, address: "10.0.0.1:7420"}`, "", "shards: 2", "ephemeral: true")
+	f.wantChanged("", "b"+newMember+"job"+newClient)
+	f.wantChanged("", "")
+	f.wantChanged("--renew", "b[member.pem]job[client.pem]")
+
+	f.must(os.Rename("c/members/b", "secret"))
+	if code, _, stderr := f.coordd("serve --check --config secret/coordd.yaml"); code != 0 {
+		t.Errorf("at another path: %s", stderr)
+	}
+
+	file, err := configfile.Read("secret/coordd.yaml")
+	f.must(err)
+	if file.Has("name", "advertise", "data-dir") {
+		t.Error("the shared file has a setting of a single member")
+	}
+
+	f.edit("ephemeral: true", "ephemeral: true\nserve: {data-dir: /data}")
+	f.wantRefusal("line 9: invalid data-dir")
+	f.edit("ephemeral: true", "")
+	f.wantRefusal("ephemeral cannot change")
+}
+
 func TestLostPartsAreNotReplaced(t *testing.T) {
 	f := newFixture(t)
 	f.init("")
@@ -179,6 +205,8 @@ func TestBadFileChangesNothing(t *testing.T) {
 		{"shards: 2", "shard: 2", `8: unknown key "shard"`},
 		{"shards: 2", "shards: 9999", "8: invalid shards"},
 		{"shards: 2", "authority-lease: 5", "8: invalid authority-lease: want a duration"},
+		{"shards: 2", "ephemeral: 3", "8: invalid ephemeral: want true or false"},
+		{"shards: 2", "serve: {ephemeral: true}", "8: ephemeral applies to the whole cluster"},
 		{"shards: 2", "stores: []", "8: duplicate key stores"},
 		{"shards: 2", "serve: {data_dir: d}", `8: unknown key "data_dir"; did you mean data-dir?`},
 		{"shards: 2", "serve: {election-timeout: 1h}", "8: invalid election-timeout"},

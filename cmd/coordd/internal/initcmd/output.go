@@ -40,6 +40,7 @@ type state struct {
 	MinGracePeriod time.Duration `yaml:"min-grace-period"`
 	Shards         uint32        `yaml:"shards"`
 	ShardBytes     uint32        `yaml:"shard-bytes"`
+	Ephemeral      *bool         `yaml:"ephemeral"` // nil if unknown
 }
 
 // allows returns a *leases.InvalidError if a setting differs from the arbiter's.
@@ -83,9 +84,12 @@ func (d outputDir) load() (s state, _ error) {
 }
 
 // create writes the CA, unless it exists, and the state.
-func (d outputDir) create(info setup.Info) (state, error) {
+func (d outputDir) create(info setup.Info, ephemeral bool) (state, error) {
 	set := info.Settings
-	s := state{info.ID, info.Cluster.String(), set.Lease, set.MinGracePeriod, set.Shards.Count, set.Shards.Bytes}
+	s := state{
+		ArbiterID: info.ID, ClusterID: info.Cluster.String(), Ephemeral: &ephemeral,
+		Lease: set.Lease, MinGracePeriod: set.MinGracePeriod, Shards: set.Shards.Count, ShardBytes: set.Shards.Bytes,
+	}
 	if !d.has("ca") {
 		if info.Claimed {
 			return s, cli.Usagef("cluster %s already uses these stores, and would not trust a new CA; "+

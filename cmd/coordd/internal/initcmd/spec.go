@@ -30,6 +30,7 @@ import (
 
 // spec is a validated cluster file.
 type spec struct {
+	ephemeral        bool // each of members stands for any number of replicas
 	members, clients []identity
 	stores           []replicated.Replica
 	urls             []string // of the stores, as members see them
@@ -70,13 +71,18 @@ func readSpec(ctx context.Context, name string, saved state) (spec, error) {
 	var serve, extra yaml.Node
 	s := &p.settings
 	keys := p.decode(file.Root, "members stores", fields{
-		"members": &members, "stores": &stores, "clients": &clients, "serve": &serve, "policy": &extra,
+		"ephemeral": &p.ephemeral,
+		"members":   &members, "stores": &stores, "clients": &clients, "serve": &serve, "policy": &extra,
 		"authority-lease": &s.Lease, "min-grace-period": &s.MinGracePeriod,
 		"shards": &s.Shards.Count, "shard-bytes": &s.Shards.Bytes,
 	})
 	invalid := flagset.Keys.Rename(cmp.Or(s.Validate(), saved.allows(*s)))
 	if e, ok := errors.AsType[*leases.InvalidError](invalid); ok {
 		p.check(keys[e.Field], e)
+	}
+	if saved.Ephemeral != nil && *saved.Ephemeral != p.ephemeral {
+		p.check(cmp.Or(keys["ephemeral"], file.Root),
+			fmt.Errorf("ephemeral cannot change after the first run; set it to %t", *saved.Ephemeral))
 	}
 	for _, n := range members {
 		p.member(&n, &serve)
@@ -153,6 +159,8 @@ func describe(target any) string {
 	switch target.(type) {
 	case *string:
 		return "a string"
+	case *bool:
+		return "true or false"
 	case *uint32:
 		return "a non-negative integer"
 	case *time.Duration:
@@ -205,9 +213,14 @@ func (p *parser) member(n, common *yaml.Node) {
 		if p.check(key, pair[1].Decode(&value)); slices.Contains(reservedKeys, key.Value) {
 			p.check(key, fmt.Errorf("coordd init decides %s; remove it from serve", key.Value))
 		}
+		if key.Value == "ephemeral" {
+			p.check(key, errors.New("ephemeral applies to the whole cluster; move it to the top level"))
+		}
 		m.config[key.Value], lines[key.Value] = value, key
 	}
-	if m.config["data-dir"] == nil && m.config["memory"] != true {
+	if p.ephemeral {
+		m.config["ephemeral"] = true
+	} else if m.config["data-dir"] == nil && m.config["memory"] != true {
 		m.config["data-dir"] = "/var/lib/coordd" // the only one that the systemd unit may write
 	}
 	if dir, _ := m.config["data-dir"].(string); filepath.IsAbs(dir) && m.config["listen"] == m.address {
@@ -218,6 +231,13 @@ func (p *parser) member(n, common *yaml.Node) {
 	}
 	key, err := memberconfig.CheckKeys(m.config)
 	p.check(cmp.Or(lines[key], n), err)
+
+	// Each replica chooses these itself. They stay until here, or the check would look for this machine's address.
+	if p.ephemeral {
+		delete(m.config, "name")
+		delete(m.config, "advertise")
+		m.hosts = append(m.hosts, pki.EphemeralHost)
+	}
 	p.members = append(p.members, m)
 }
 
