@@ -337,8 +337,11 @@ const (
 	TopicMembers      // only members accept and confirm messages
 	TopicIntact       // a member that restarted empty does not count toward CaughtUp
 	TopicLoss         // messages are reported as lost only if every member responded
-	StreamCurrent     // messages from a replaced stream are ignored
-	StreamMembers     // only members may open a stream
+
+	TopicCompactLater  // a round of compaction waits until a message from after the last one is discarded
+	TopicCompactStages // positions keep compacted dots for one round longer than floors
+	StreamCurrent      // messages from a replaced stream are ignored
+	StreamMembers      // only members may open a stream
 
 	// Gossip.
 

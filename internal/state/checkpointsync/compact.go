@@ -111,6 +111,9 @@ func (r *Replica) tokensIssued(k checkpoints.Key, e *entry) bool {
 	return greatest == 0 || r.cfg.TokenIssued(k.Lease, greatest)
 }
 
+// maxDropped limits Replica.dropped. Forgetting an actor is safe: a new process knows none of them.
+const maxDropped = 256
+
 // drop removes part of a key's stable garbage, which does not change its hash.
 func (r *Replica) drop(k checkpoints.Key, e *entry, removed vclock.Context) {
 	s := r.store.State(k)
@@ -119,6 +122,9 @@ func (r *Replica) drop(k checkpoints.Key, e *entry, removed vclock.Context) {
 		if !removed.Has(v.Dot) {
 			left.Versions = append(left.Versions, v)
 		}
+	}
+	if len(r.dropped) >= maxDropped {
+		clear(r.dropped)
 	}
 	for i := range removed.All() {
 		if r.tracker.gen.retired(i.Actor) {

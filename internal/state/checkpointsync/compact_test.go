@@ -1,6 +1,7 @@
 package checkpointsync
 
 import (
+	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -251,6 +252,49 @@ func TestCompactionWaitsUntilDownMemberIsRemoved(t *testing.T) {
 		w.finish()
 		if w.failed != nil {
 			t.Error(w.failed)
+		}
+	}
+}
+
+// One writer outlives all members and never reads. It writes once at each of them.
+func TestReplacingMembersKeepsContextsSmall(t *testing.T) {
+	race.SkipSlow(t)
+	for permanent := range 2 {
+		w := newWorkload(t, 1, rules.Set{}, "north", "north", "north")
+		w.unmodeled = true
+		writer := newHandle(keyOf(0), 1, 1)
+
+		for i := range tier.Size(300, 3000) {
+			m := member(fmt.Sprint("new", i), 0, "north")
+			w.configs = append(w.configs, append(slices.Clone(w.members()), m))
+			p := w.start(m, len(w.configs)-1)
+			w.until("the new member to sync", w.synced)
+			w.remove(w.members()[permanent].ID)
+			w.until("the members to sync", w.synced)
+
+			confirmed := false
+			p.Put(writer.next("x"), 0, peers.All, func(r peers.Receipt, err error) {
+				writer.context, confirmed = r.Context, err == nil
+			})
+			w.until("the confirmation", func() bool { return confirmed })
+			if i%3 == 2 { // the end of a deploy
+				w.until("compaction", w.compacted)
+			}
+		}
+		if w.failed != nil {
+			t.Fatal(w.failed)
+		}
+
+		if n := writer.context.Len(); n > smallContext {
+			t.Errorf("the writer's context has %d intervals", n)
+		}
+		for _, p := range w.procs {
+			if s := p.Store().State(writer.key); len(s.Versions) != 1 || s.Context.Len() > 3 {
+				t.Errorf("%s has %d versions and %d intervals", p.ID, len(s.Versions), s.Context.Len())
+			}
+			if n := len(p.dropped) + len(p.streams) + len(p.newMembers) + len(p.durablePeers); n > maxDropped {
+				t.Errorf("%s has %d entries for other processes", p.ID, n)
+			}
 		}
 	}
 }

@@ -108,6 +108,11 @@ func (r *Replica) put(
 // those of unread versions. Listing dots individually could add an interval with each Put.
 func (r *Replica) nextContext(p checkpoints.Put, dot vclock.Dot) vclock.Context {
 	next := p.Next(dot)
+	if next.Len() > smallContext && r.synced {
+		// A writer that never reads again gains an actor with each member that it outlives. These dots were
+		// compacted or lost. If one arrives after all, its version is kept as a conflict.
+		next = next.Minus(r.unknownDots(p).Only(r.tracker.gen.retired))
+	}
 	if dot.Actor != r.cfg.Actor {
 		return next
 	}

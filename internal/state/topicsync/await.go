@@ -42,7 +42,7 @@ func (r *Replica) Await(topic string, position vclock.Context, deadline clock.In
 func (r *Replica) await(topic string, position vclock.Context, deadline clock.Instant, done func(error)) {
 	l := r.log(topic)
 	w := &waiter{log: l, position: position, deadline: deadline, done: done}
-	if !l.has.Covers(position) {
+	if !l.unknown(position).IsEmpty() {
 		w.query = r.query(l)
 	}
 	r.waiters = append(r.waiters, w)
@@ -98,7 +98,7 @@ func (r *Replica) reachable(topic string, needed vclock.Context) bool {
 
 // waitResult reports whether w is finished, and with which error.
 func (r *Replica) waitResult(w *waiter) (bool, error) {
-	needed := w.position.Minus(w.log.has)
+	needed := w.log.unknown(w.position)
 	if needed.IsEmpty() {
 		return true, nil
 	}

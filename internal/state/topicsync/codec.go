@@ -39,6 +39,7 @@ type digest struct {
 	response   uint64         // the latest query that this digest responds to, or 0
 	want       bool           // requests the records that are not in has
 	end        bool           // ends the response to a pull
+	compaction compaction     // sent on a new stream and after each change; otherwise zero
 }
 
 // records carries messages in log order.
@@ -61,7 +62,8 @@ type initDone struct {
 const (
 	flagWant byte = 1 << iota
 	flagEnd
-	flagsKnown = flagWant | flagEnd
+	flagCompaction
+	flagsKnown = flagWant | flagEnd | flagCompaction
 )
 
 func (d *digest) append(b []byte) []byte {
@@ -75,7 +77,19 @@ func (d *digest) append(b []byte) []byte {
 	if d.end {
 		flags |= flagEnd
 	}
-	return append(b, flags)
+	if d.compaction.round == 0 {
+		return append(b, flags)
+	}
+	return d.compaction.append(append(b, flags|flagCompaction))
+}
+
+func (c *compaction) append(b []byte) []byte {
+	b = binary.AppendUvarint(b, c.round)
+	b = c.seen.AppendBinary(b)
+	for _, dots := range c.stages {
+		b = dots.AppendBinary(b)
+	}
+	return b
 }
 
 func (s *records) append(b []byte) []byte {
@@ -148,7 +162,25 @@ func (d *decoder) digest() *digest {
 		d.Failf("digest floor contains unseen dots")
 	}
 	g.want, g.end = flags&flagWant != 0, flags&flagEnd != 0
+	if flags&flagCompaction != 0 {
+		g.compaction = d.compaction()
+	}
 	return g
+}
+
+func (d *decoder) compaction() compaction {
+	c := compaction{round: d.Uvarint("round", vclock.MaxCounter), seen: d.context()}
+	if c.round == 0 || c.seen.IsEmpty() {
+		d.Failf("compaction is empty")
+	}
+
+	for i := range c.stages {
+		c.stages[i] = d.context()
+		if c.stages[i].Len() > maxRoundIntervals {
+			d.Failf("compaction stage has more than %d intervals", maxRoundIntervals)
+		}
+	}
+	return c
 }
 
 func (d *decoder) records() *records {
@@ -199,13 +231,15 @@ func (d *decoder) context() vclock.Context {
 
 // truncateContext limits c to what a digest can carry. Underreporting is safe: it only makes peers
 // send or retain more.
-func truncateContext(c vclock.Context) vclock.Context {
-	if c.Len() <= topics.MaxContext {
+func truncateContext(c vclock.Context) vclock.Context { return firstIntervals(c, topics.MaxContext) }
+
+func firstIntervals(c vclock.Context, n int) vclock.Context {
+	if c.Len() <= n {
 		return c
 	}
 	var kept []vclock.Interval
 	for i := range c.All() {
-		if len(kept) < topics.MaxContext {
+		if len(kept) < n {
 			kept = append(kept, i)
 		}
 	}

@@ -82,5 +82,8 @@ func (r *Replica) drainedTopic(p *peer, topic string) bool {
 	if v := p.views[topic]; v != nil {
 		missing = missing.Minus(v.has)
 	}
+	if l := r.logs[topic]; l != nil {
+		missing = missing.Minus(l.compacted)
+	}
 	return missing.IsEmpty()
 }

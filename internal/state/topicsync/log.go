@@ -24,6 +24,10 @@ type log struct {
 	version uint64                     // incremented on every change
 	waiters int
 
+	actors     map[vclock.Actor]int // number of records by actor; nil without Config.Compact
+	compaction compaction
+	compacted  vclock.Context // dots that recent rounds have removed from has
+
 	catchUp
 	backfill backfill
 }
@@ -33,8 +37,12 @@ type record struct {
 	since clock.Instant // when a member first accepted it, ignoring network delay
 }
 
-func newLog(topic string, b topics.Limits) *log {
-	return &log{topic: topic, limits: b, ids: map[topics.ID][]vclock.Dot{}}
+func newLog(topic string, b topics.Limits, compact bool) *log {
+	l := &log{topic: topic, limits: b, ids: map[topics.ID][]vclock.Dot{}}
+	if compact {
+		l.actors = map[vclock.Actor]int{}
+	}
+	return l
 }
 
 // append adds a message. l.has must cover m.After.
@@ -42,6 +50,7 @@ func (l *log) append(m *topics.Message, since clock.Instant) {
 	l.records = append(l.records, record{m, since})
 	l.has = l.has.Union(vclock.Dots(m.Dot))
 	l.bytes += size(m)
+	l.countActor(m.Dot.Actor, 1)
 	if !m.ID.IsZero() {
 		l.ids[m.ID] = append(l.ids[m.ID], m.Dot)
 	}
@@ -51,30 +60,48 @@ func (l *log) append(m *topics.Message, since clock.Instant) {
 // trim discards the oldest messages that exceed the limits, and reports whether there were any.
 // Every prefix of the log is causally closed, so the floor is too.
 func (l *log) trim(now clock.Instant) bool {
-	n := 0
+	return l.discardWhile(func(oldest record) bool {
+		left := len(l.records)
+		exceeded := left > l.limits.Messages || l.bytes > l.limits.Bytes || len(l.actors) > maxRetainedActors
+		return exceeded && left > 1 || now.Sub(oldest.since) > l.limits.Age
+	})
+}
+
+// discardWhile moves the oldest message to the floor while it matches, and reports whether any did.
+func (l *log) discardWhile(match func(oldest record) bool) bool {
 	var discarded []vclock.Dot
-	for left := len(l.records); left > 0; left-- {
-		r := l.records[n]
-		exceeded := left > 1 && (left > l.limits.Messages || l.bytes > l.limits.Bytes)
-		if !exceeded && now.Sub(r.since) <= l.limits.Age {
-			break
-		}
-		l.bytes -= size(r.Message)
-		removeID(l.ids, r.Message)
-		discarded = append(discarded, r.Dot)
-		l.records[n] = record{}
-		n++
+	for len(l.records) > 0 && match(l.records[0]) {
+		m := l.records[0].Message
+		l.records[0] = record{}
+		l.records = l.records[1:]
+		l.base++
+
+		l.bytes -= size(m)
+		removeID(l.ids, m)
+		l.countActor(m.Dot.Actor, -1)
+		discarded = append(discarded, m.Dot)
 	}
-	if n == 0 {
+	if len(discarded) == 0 {
 		return false
 	}
-	if l.records = l.records[n:]; len(l.records) == 0 {
+
+	if len(l.records) == 0 {
 		l.records = nil // free the backing array
 	}
-	l.base += uint64(n)
 	l.floor = l.floor.Union(vclock.Dots(discarded...))
 	l.version++
 	return true
+}
+
+func (l *log) countActor(a vclock.Actor, delta int) {
+	if l.actors == nil {
+		return
+	}
+
+	l.actors[a] += delta
+	if l.actors[a] == 0 {
+		delete(l.actors, a)
+	}
 }
 
 func removeID(ids map[topics.ID][]vclock.Dot, m *topics.Message) {

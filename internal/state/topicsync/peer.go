@@ -28,7 +28,8 @@ type peer struct {
 
 // view is the last known state of a topic at a peer.
 type view struct {
-	has, floor vclock.Context
+	has, floor     vclock.Context
+	sameCompaction bool // the peer has reported the local log's compaction
 }
 
 func (v *view) retained() vclock.Context { return v.has.Minus(v.floor) }

@@ -70,7 +70,7 @@ func (r *Replica) Discard() {
 	}
 	for _, name := range r.names() {
 		l := r.logs[name]
-		empty := newLog(name, l.limits)
+		empty := newLog(name, l.limits, r.cfg.Compact)
 		empty.base, empty.counter, empty.waiters = l.end(), l.counter, l.waiters
 		*l = *empty
 		r.changed(l)

@@ -23,6 +23,7 @@ type Reader struct {
 	since     clock.Instant     // time of that check, or when waiting for peers began
 	query     uint64            // first query since then; 0 if none
 	queriedAt clock.Instant     // time of the latest query
+	round     uint64            // of the last compaction applied to position
 }
 
 // Delivery is a message and the reader's position after it.
@@ -64,7 +65,7 @@ func (rd *Reader) Verify(deadline clock.Instant, done func(lost vclock.Context, 
 			done(vclock.Context{}, err)
 			return
 		}
-		lost := rd.position.Minus(r.log(rd.topic).has)
+		lost := r.log(rd.topic).unknown(rd.position)
 		if !lost.IsEmpty() && !r.member { // the peer list may be incomplete
 			done(vclock.Context{}, &peers.BehindError{})
 			return
@@ -81,6 +82,7 @@ func (rd *Reader) Read(limit int) Batch {
 	if l == nil {
 		return Batch{Position: rd.position}
 	}
+	rd.compact(l)
 	if !rd.prepare(l, limit) {
 		l.backfill.readerBlocked = true
 		return Batch{Position: rd.position, Blocked: true}

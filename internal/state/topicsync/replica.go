@@ -24,6 +24,9 @@ type Config struct {
 	Total   uint64        // limit on bytes in unreserved topics, checked on publish
 	Changed func(topic string)
 	Unsaved func(topic string) // TakeUnsaved has new entries; may be nil
+	// Compact removes exited actors from floors and positions, and limits the actors whose messages a
+	// topic retains. Its state is not saved, so it requires that no member has a disk.
+	Compact bool
 }
 
 const (
@@ -114,7 +117,9 @@ func (r *Replica) Connected(id string, actor vclock.Actor) {
 	r.Disconnected(id)
 	p.open(actor)
 	for _, name := range r.names() {
-		p.queueDigest(name).query = r.logs[name].lastQuery
+		d := p.queueDigest(name)
+		d.query = r.logs[name].lastQuery
+		d.compaction = r.logs[name].compaction
 	}
 	r.touchAll()
 	r.advance()
@@ -145,6 +150,7 @@ func (r *Replica) Tick(now clock.Instant) {
 	for _, name := range r.names() {
 		l := r.logs[name]
 		r.trim(l)
+		r.compact(l)
 		if l.source != nil && now.Sub(l.pulledAt) >= peerTimeout {
 			l.source.emptyPull[name] = l.version + 1
 			l.source.unresponsive[name] = !l.source.hasResponded(name, l.pullQuery) // otherwise it is only busy
@@ -234,6 +240,9 @@ func (r *Replica) removeIfUnused(topic string) {
 	if l == nil || !l.has.IsEmpty() || l.end() > 0 || l.source != nil || l.lostQuery > 0 || l.waiters > 0 {
 		return
 	}
+	if l.compaction.round > 0 { // its floor has yet to arrive
+		return
+	}
 	delete(r.logs, topic)
 	for _, p := range r.sortedPeers {
 		p.forget(topic)
@@ -248,7 +257,7 @@ func (r *Replica) log(topic string) *log {
 		if isReserved(topic) {
 			b = r.cfg.Journal
 		}
-		l = newLog(topic, b)
+		l = newLog(topic, b, r.cfg.Compact)
 		r.logs[topic] = l
 	}
 	return l
@@ -260,6 +269,7 @@ func (r *Replica) add(m *topics.Message, age time.Duration) bool {
 	if l.has.Has(m.Dot) {
 		return true
 	}
+	m = l.withoutCompacted(m)
 	if r.rules.On(rules.TopicOrder) && !l.has.Covers(m.After) {
 		return false
 	}
@@ -308,7 +318,7 @@ func (r *Replica) check(p *peer, f frame) error {
 	var contexts []vclock.Context
 	switch f := f.(type) {
 	case *digest:
-		topic, contexts = f.topic, []vclock.Context{f.has}
+		topic, contexts = f.topic, []vclock.Context{f.has, f.compaction.seen}
 	case *records:
 		topic = f.topic
 		for _, a := range f.messages {
@@ -349,8 +359,16 @@ func maxCounter(c vclock.Context, a vclock.Actor) (n uint64) {
 }
 
 func (r *Replica) handleDigest(p *peer, d *digest) {
-	p.applyDigest(d)
+	if d.compaction.round > 0 {
+		r.handleCompaction(p, r.log(d.topic), &d.compaction)
+	}
 	l := r.logs[d.topic]
+	if l != nil {
+		d.has = d.has.Minus(l.compacted)
+		d.floor = d.floor.Minus(l.compacted)
+	}
+
+	p.applyDigest(d)
 	if l != nil && d.response > 0 {
 		p.responded[d.topic] = max(p.responded[d.topic], d.response)
 	}
@@ -375,6 +393,9 @@ func (r *Replica) handleDigest(p *peer, d *digest) {
 func (r *Replica) handleRecords(p *peer, s *records) {
 	ack := map[vclock.Actor]bool{p.actor: true}
 	for _, a := range s.messages {
+		if l := r.logs[s.topic]; l != nil && l.compacted.Has(a.Dot) {
+			continue
+		}
 		p.markHas(s.topic, a.Dot)
 		if l := r.logs[s.topic]; l != nil && l.source == p && l.backfill.requested.Has(a.Dot) &&
 			!l.backfill.has.Has(a.Dot) {

@@ -61,7 +61,11 @@ func newCluster(seed uint64, broken rules.Set, b topics.Limits, sites ...string)
 // start gives n a new replica, which is empty unless n has a disk.
 func (w *cluster) start(n *node, broken rules.Set) {
 	w.actors++
-	n.actor = vclock.Actor{w.actors}
+	w.startAs(n, vclock.Actor{w.actors}, broken)
+}
+
+func (w *cluster) startAs(n *node, actor vclock.Actor, broken rules.Set) {
+	n.actor = actor
 	n.cfg.Actor = n.actor
 	n.Replica = New(n.cfg)
 	n.rules = broken

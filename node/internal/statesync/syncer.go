@@ -75,7 +75,7 @@ func New(ctx context.Context, cfg Config) *Syncer {
 	})
 	s.topics = topicsync.New(topicsync.Config{
 		Self: self, Actor: actor, Limits: cfg.TopicLimits, Journal: cfg.JournalLimits, Topics: cfg.MaxTopics,
-		Total:   cfg.MaxTopicBytes,
+		Total: cfg.MaxTopicBytes, Compact: cfg.Ephemeral,
 		Changed: s.topicChanges.changed, Unsaved: s.flusher.topicChanged,
 	})
 	// A request can precede tickLoop. At time zero, its message would be as old as the machine's uptime.
