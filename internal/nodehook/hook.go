@@ -1,7 +1,8 @@
-// Package nodehook lets this module's tests replace parts of a node.
+// Package nodehook lets this module's tests and package coorddtest control a node and replace its parts.
 package nodehook
 
 import (
+	"context"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -10,6 +11,7 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/version"
+	"github.com/coordd/coordd/leases"
 )
 
 // Hooks holds the replacements. The zero value changes nothing.
@@ -64,3 +66,14 @@ type IdentityStore interface {
 // Set installs hooks in config, which must be a *node.Config. Package node assigns it during
 // initialization, which keeps the hooks out of its public API.
 var Set func(config any, h Hooks)
+
+// Controller acts on a started node that is the only member of a cluster with an arbiter.
+type Controller interface {
+	// ServeAlone is like Node.WaitReady, but skips the election timeout and the polling intervals.
+	ServeAlone(ctx context.Context) error
+	// Break frees a lease without waiting for its holder.
+	Break(ctx context.Context, lease leases.Ref) error
+}
+
+// Control returns the Controller of node, which must be a *node.Node. It is assigned like Set.
+var Control func(node any) Controller

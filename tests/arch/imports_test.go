@@ -38,7 +38,7 @@ const (
 )
 
 // components lists what non-test code may import from this module, besides the utilities. The first
-// matching row applies. No row allows test code, so nothing shipped can import it.
+// matching row applies. Only coorddtest may import test code, so no program links it.
 var components = []struct{ packages, mayImport patterns }{
 	{utilities + " tokens leases/clock arbiter vclock internal/state/memsnapshot", ""},
 	{"transport/api/...", "transport/api/..."},
@@ -70,6 +70,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{"internal/health", "leases leases/runs arbiter internal/protocol/authority transport/api/coordd/v1"},
 	{dialing, apiTypes + dialing},
 	{"transport/...", apiTypes + dialing + "transport/... internal/health"},
+	{"coorddtest", apiTypes + "arbiter/setup client node internal/nodehook internal/testing/memnet"},
 	{"client", apiTypes + "transport tokens/guard internal/protocol/holder"},
 	{
 		"node/internal/lessor",
@@ -86,8 +87,11 @@ var components = []struct{ packages, mayImport patterns }{
 	},
 	{"internal/config/...", apiTypes + "arbiter/... client node transport transport/auth internal/config/..."},
 	{"member", apiTypes + "client node internal/config/..."},
-	{"cmd/... examples/...", apiTypes + engines + drills + `cmd/... internal/config/... member client node fsm leases/table
-		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki`},
+	{
+		"cmd/... examples/...",
+		apiTypes + engines + drills + `cmd/... internal/config/... member client node fsm leases/table
+		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki`,
+	},
 }
 
 // libraries lists the packages that may import each third-party library in non-test code.
@@ -244,10 +248,10 @@ func TestClientAndItsTestsDoNotDependOnRaft(t *testing.T) {
 }
 
 func TestClientAndNodeLinkNoStoreSDK(t *testing.T) {
-	deps := goList(t, "-deps", "./client", "./node")
+	deps := goList(t, "-deps", "./client", "./node", "./coorddtest")
 	for _, sdk := range []string{"github.com/aws/", "github.com/Azure", "github.com/jackc/"} {
 		if bytes.Contains(deps, []byte(sdk)) {
-			t.Errorf("client or node depends on %s", sdk)
+			t.Errorf("client, node or coorddtest depends on %s", sdk)
 		}
 	}
 }
