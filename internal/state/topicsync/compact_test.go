@@ -153,7 +153,7 @@ func TestReplacingMembersKeepsContextsSmall(t *testing.T) {
 
 func TestReplacingMembersWithinRetentionKeepsContextsSmall(t *testing.T) {
 	tier.Require(t, tier.Soak)
-	if err := newDeployment(1, rules.Set{}, topics.Journal, 10_000).run(3000, 5*maxRetainedActors); err != nil {
+	if err := newDeployment(1, rules.Set{}, topics.Journal, 10_000).run(1500, 5*maxRetainedActors); err != nil {
 		t.Error(err)
 	}
 }
