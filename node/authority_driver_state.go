@@ -165,9 +165,10 @@ func (a *authorityDriver) rootMembers(g *group, root authority.Root) (members []
 		}
 	}
 	for _, m := range root.Members {
+		included := slices.ContainsFunc(members, func(o authority.Member) bool { return o.Name == m.Name })
 		if e, _ := a.dir.Get(m.ServerID); e.Leaving || a.removed.has(m.ServerID) {
 			removed = append(removed, m.ServerID)
-		} else if len(members) < MaxMembers {
+		} else if !included && len(members) < MaxMembers {
 			members = append(members, m)
 		}
 	}

@@ -327,8 +327,8 @@ func (r *Root) validate() error {
 		return invalid("epoch", r.Epoch, fmt.Sprintf("1 to %d, and at least the raft epoch", tokens.MaxEpoch))
 	case r.Mode != Raft && r.Mode != Fallback && r.Mode != Importing:
 		return invalid("mode", r.Mode, "raft, fallback or importing")
-	case len(r.Members) > maxMembers || len(r.Candidates) > maxMembers || len(r.Voters) > maxMembers ||
-		len(r.History) > maxHistory:
+	case len(r.Members) > maxMembers || len(r.Voters) > maxMembers || len(r.History) > maxHistory:
+		// The candidates can be more, because they include members that are leaving.
 		return invalid("members", len(r.Members), fmt.Sprintf("at most %d", maxMembers))
 	}
 	return nil
