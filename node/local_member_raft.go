@@ -66,7 +66,7 @@ func (lm *localMember) startGroup() error {
 func (lm *localMember) dialRaft(from, id string, timeout time.Duration) (net.Conn, error) {
 	e, ok := lm.dir.Get(id)
 	if !ok {
-		return nil, fmt.Errorf("the address of %s is not known yet", id)
+		return nil, &net.OpError{Op: "dial", Err: fmt.Errorf("the address of %s is not known", id)}
 	}
 	ctx, cancel := context.WithTimeout(lm.ctx, min(timeout, 2*lm.cfg.ElectionTimeout))
 	defer cancel()

@@ -124,6 +124,9 @@ var statusMetrics = []statusMetric{
 	gauge("epoch", "Epoch of the fencing tokens.", func(s Status) float64 { return float64(s.Epoch) }),
 	gauge("revision", "Ops applied since bootstrap.", func(s Status) float64 { return float64(s.Revision) }),
 	gauge("voters", "Voters known to this node.", func(s Status) float64 { return float64(s.voters()) }),
+	gauge("ephemeral", "1 if the cluster's members are ephemeral.", func(s Status) float64 {
+		return boolValue(s.Authority != nil && s.Authority.root.Ephemeral)
+	}),
 	gauge("authority_mode", "Authority mode: 0 unknown or no arbiter, 1 raft, 2 fallback, 3 importing.",
 		func(s Status) float64 { return s.Authority.mode() }),
 	gauge("window_remaining_seconds", "Time left in the leader's authority window.", func(s Status) float64 {

@@ -25,6 +25,7 @@ groups:
       - alert: CoorddMemberDown
         expr: |
           count by (coordd_cluster) (coordd_voters) < max by (coordd_cluster) (max_over_time(coordd_voters[1d]))
+          unless max by (coordd_cluster) (coordd_ephemeral) == 1
           or count by (coordd_cluster) (up{coordd_cluster!=""} == 0)
         for: 10m
         labels: {severity: critical}
@@ -33,7 +34,9 @@ groups:
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddmemberdown
 
       - alert: CoorddMemberNotVoting
-        expr: min by (coordd_cluster) (coordd_voters) < clamp_max(count by (coordd_cluster) (coordd_voters), 7)
+        expr: |
+          min by (coordd_cluster) (coordd_voters) < clamp_max(count by (coordd_cluster) (coordd_voters), 7)
+          unless max by (coordd_cluster) (coordd_ephemeral) == 1
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -145,6 +145,7 @@ func TestAlerts(t *testing.T) {
 			},
 		},
 		{fire: "GrantsBlocked", both: series{`coordd_can_grant{}`: falls}},
+		{name: "ephemeral members", both: series{`coordd_ephemeral{}`: "1x200", `coordd_voters{}`: "4x4 1x195"}},
 		{fire: "MemberNotVoting", both: series{`coordd_voters{}`: "1x200"}},
 		{
 			fire: "FallbackMode", both: series{

@@ -67,7 +67,7 @@ func (s logSink) Accept(_ string, level hclog.Level, msg string, args ...any) {
 // routine reports whether a message is a normal part of an election, of catching up, or of a peer's outage.
 func routine(msg string, args []any) bool {
 	switch msg {
-	case "appendEntries rejected, sending older logs", "failed to contact":
+	case "appendEntries rejected, sending older logs", "failed to contact", "peer has newer term, stopping replication":
 		return true
 	case "failed to get previous log":
 		return slices.Contains(args, any(raft.ErrLogNotFound))
