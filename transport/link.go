@@ -138,7 +138,7 @@ func newLink(
 		grpc.WithStaticStreamWindowSize(wire.StreamWindow),
 		grpc.WithStaticConnWindowSize(wire.ConnWindow),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(wire.MaxResponse),
-			grpc.MaxCallSendMsgSize(wire.MaxRequest)),
+			grpc.MaxCallSendMsgSize(wire.MaxRequest), grpc.ForceCodecV2(wire.Codec{})),
 		grpc.WithChainUnaryInterceptor(l.unary),
 	)...)
 	if err != nil {

@@ -43,7 +43,10 @@ type Config struct {
 }
 
 // Open validates c and returns a store. It sends no request.
-func Open(c Config) (*Store, error) { return open(c, http.DefaultTransport.(*http.Transport)) }
+func Open(c Config) (*Store, error) {
+	// The application may have wrapped http.DefaultTransport, or turned off its certificate checks.
+	return open(c, &http.Transport{Proxy: http.ProxyFromEnvironment, IdleConnTimeout: 90 * time.Second})
+}
 
 func open(c Config, base *http.Transport) (*Store, error) {
 	switch {

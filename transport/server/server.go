@@ -17,8 +17,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/encoding"
-	"google.golang.org/grpc/encoding/proto"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/mem"
@@ -121,7 +119,7 @@ func New(cfg Config) *Server {
 			grpc.MaxConcurrentStreams(maxStreams),
 			grpc.MaxRecvMsgSize(wire.MaxPutRequest),
 			grpc.MaxSendMsgSize(wire.MaxCheckpointResponse),
-			grpc.ForceServerCodecV2(limitCodec{encoding.GetCodecV2(proto.Name)}),
+			grpc.ForceServerCodecV2(limitCodec{}),
 			grpc.MaxHeaderListSize(wire.MaxHeaders),
 			grpc.StaticStreamWindowSize(wire.StreamWindow),
 			grpc.StaticConnWindowSize(wire.ConnWindow),
@@ -213,6 +211,7 @@ func (s *Server) stop(ctx context.Context) {
 func NewGRPC(log *slog.Logger, opts ...grpc.ServerOption) *grpc.Server {
 	return grpc.NewServer(append([]grpc.ServerOption{
 		grpc.WaitForHandlers(true),
+		grpc.ForceServerCodecV2(wire.Codec{}),
 		grpc.UnaryInterceptor(UnaryInterceptor(log)),
 		grpc.StreamInterceptor(streamInterceptor(log)),
 	}, opts...)...)
@@ -283,7 +282,7 @@ func (muxCredentials) OverrideServerName(string) error { return nil }
 
 // limitCodec applies a lower size limit to every request but PutCheckpoint. gRPC itself has only
 // one limit per server. It also limits the size of a decoded SessionRequest.
-type limitCodec struct{ encoding.CodecV2 }
+type limitCodec struct{ wire.Codec }
 
 // Unmarshal implements encoding.CodecV2.
 func (c limitCodec) Unmarshal(b mem.BufferSlice, v any) error {
@@ -295,5 +294,5 @@ func (c limitCodec) Unmarshal(b mem.BufferSlice, v any) error {
 			return fmt.Errorf("message with %d calls and leases exceeds the limit of %d", n, maxEntries)
 		}
 	}
-	return c.CodecV2.Unmarshal(b, v)
+	return c.Codec.Unmarshal(b, v)
 }
