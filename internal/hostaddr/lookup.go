@@ -21,7 +21,10 @@ const (
 	headStart = 300 * time.Millisecond
 )
 
-var system = &resolver{lookupHost: net.DefaultResolver.LookupHost}
+// system reads net.DefaultResolver for each lookup, because an application may replace it after initialization.
+var system = &resolver{lookupHost: func(ctx context.Context, host string) ([]string, error) {
+	return net.DefaultResolver.LookupHost(ctx, host)
+}}
 
 // Lookup returns the IP addresses of host, which the caller must not modify. Every call starts or
 // joins a lookup. That continues after ctx ends, so retries succeed even if no single try has the time

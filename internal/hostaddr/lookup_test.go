@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -105,4 +106,19 @@ func TestDialAnySkipsBadAddresses(t *testing.T) {
 			t.Errorf("got %v, want %v", err, refused)
 		}
 	})
+}
+
+func TestLookupUsesAReplacedDefaultResolver(t *testing.T) {
+	original := net.DefaultResolver
+	t.Cleanup(func() { net.DefaultResolver = original })
+
+	var used atomic.Bool
+	net.DefaultResolver = &net.Resolver{PreferGo: true, Dial: func(context.Context, string, string) (net.Conn, error) {
+		used.Store(true)
+		return nil, io.ErrClosedPipe
+	}}
+
+	if _, err := Lookup(t.Context(), "store.example."); !used.Load() {
+		t.Errorf("the lookup bypassed the application's resolver, and returned %v", err)
+	}
 }
