@@ -382,7 +382,11 @@ func (c *Config) validateAdvertise() error {
 	number, portErr := strconv.ParseUint(port, 10, 16)
 	switch {
 	case c.Advertise != "" && (portErr != nil || number == 0 || hostaddr.Wildcard(host)):
-		return &leases.InvalidError{Field: "Config.Advertise", Value: c.Advertise, Want: want + ", not a wildcard or port 0"}
+		return &leases.InvalidError{
+			Field: "Config.Advertise",
+			Value: c.Advertise,
+			Want:  want + ", not a wildcard or port 0",
+		}
 	case err == nil && hostaddr.Wildcard(host):
 		return &leases.InvalidError{Field: "Config.Advertise", Want: want + ", because it listens on all interfaces"}
 	case c.Advertise == "" && net.ParseIP(host) == nil:

@@ -98,7 +98,11 @@ func (n *Node) start(ctx context.Context) error {
 	// With Join set, the other members may belong to a cluster that has not adopted the arbiter.
 	useArbiter := n.driver != nil && (self.HasArbiter || self.Cluster.IsZero() && len(n.cfg.Join) == 0)
 	if self.Cluster.IsZero() && len(n.cfg.Join)+len(n.local.savedPeers) == 0 && !n.cfg.Bootstrap && !useArbiter {
-		return leases.Invalidf("Config.Join", "", "the other members' addresses, or Config.Bootstrap to create a cluster")
+		return leases.Invalidf(
+			"Config.Join",
+			"",
+			"the other members' addresses, or Config.Bootstrap to create a cluster",
+		)
 	}
 	if !self.Cluster.IsZero() {
 		if err := n.local.discardLog(); err != nil {

@@ -48,7 +48,9 @@ func (a *Arbiter) Register(fs *pflag.FlagSet) {
 // RequireID returns an error unless --arbiter-id is set.
 func (a *Arbiter) RequireID() error {
 	if a.ID == "" {
-		return a.Style.Errorf("--arbiter-id (or COORDD_ARBITER_ID) is required: want the ID that coordd arbiter init printed")
+		return a.Style.Errorf(
+			"--arbiter-id (or COORDD_ARBITER_ID) is required: want the ID that coordd arbiter init printed",
+		)
 	}
 	return nil
 }
@@ -57,8 +59,11 @@ func (a *Arbiter) RequireID() error {
 // replicated.AnyID. Every Replica.Store is a storeurl.Store. Close them with storeurl.CloseAll. log may be nil.
 func (a *Arbiter) Replicas(ctx context.Context, log *slog.Logger) ([]replicated.Replica, error) {
 	if a.ID = cmp.Or(a.ID, replicated.AnyID); !replicated.ValidID(a.ID) {
-		return nil, a.Style.Errorf("invalid --arbiter-id %.40q: want the 32 hexadecimal digits that coordd arbiter init "+
-			"printed, or \"any\"", a.ID)
+		return nil, a.Style.Errorf(
+			"invalid --arbiter-id %.40q: want the 32 hexadecimal digits that coordd arbiter init "+
+				"printed, or \"any\"",
+			a.ID,
+		)
 	}
 	return a.openStores(ctx, log)
 }

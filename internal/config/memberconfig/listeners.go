@@ -45,7 +45,10 @@ func WarnInsecure(config node.Config, style flagset.Style) {
 			"http", config.HTTP,
 		)
 	}
-	if host, _, err := flagset.SplitAddress(config.Gossip); err == nil && !IsLoopback(host) && config.GossipKeyring == "" {
+	if host, _, err := flagset.SplitAddress(
+		config.Gossip,
+	); err == nil && !IsLoopback(host) &&
+		config.GossipKeyring == "" {
 		config.Log.Warn("INSECURE: gossip is unencrypted, so anyone who can connect can impersonate a member; "+
 			style.Text("set --gossip-keyring"), "gossip", config.Gossip)
 	}

@@ -67,7 +67,11 @@ func (c *Config) validate() error {
 		reject("cluster", "", "a cluster ID")
 	}
 	if !validName(c.Name) {
-		reject("Config.Name", c.Name, fmt.Sprintf("1 to %d bytes of printable UTF-8 without spaces or slashes", maxName))
+		reject(
+			"Config.Name",
+			c.Name,
+			fmt.Sprintf("1 to %d bytes of printable UTF-8 without spaces or slashes", maxName),
+		)
 	}
 	if !printable(c.Site, maxSite) {
 		reject("Config.Site", c.Site, fmt.Sprintf("at most %d bytes of printable UTF-8", maxSite))

@@ -35,7 +35,11 @@ func addConfigFlag(cmd *cobra.Command) {
 	case fs.Lookup(ConfigFlag) != nil:
 	case fs.Lookup("ca") != nil:
 		fs.Var(c, ConfigFlag, "configuration `file` of a client or a member")
-		_ = fs.SetAnnotation(ConfigFlag, flagset.SectionAnnotation, fs.Lookup("ca").Annotations[flagset.SectionAnnotation]) // it exists
+		_ = fs.SetAnnotation(
+			ConfigFlag,
+			flagset.SectionAnnotation,
+			fs.Lookup("ca").Annotations[flagset.SectionAnnotation],
+		) // it exists
 	case c.arbiter || fs.Lookup("data-dir") != nil:
 		fs.Var(c, ConfigFlag, "configuration `file` of a member")
 	}

@@ -123,7 +123,11 @@ func TestDrillOutcomeSetsExitCode(t *testing.T) {
 		r.Failure = tt.failure
 		view := DrillView{Drills: []drill.Summary{drill.Summarize([]drill.Result{r})}}
 		o := drillOptions{
-			report: filepath.Join(t.TempDir(), "report.html"), out: cli.Output{Format: flagset.NewChoice("text", "json")},
+			report: filepath.Join(
+				t.TempDir(),
+				"report.html",
+			),
+			out: cli.Output{Format: flagset.NewChoice("text", "json")},
 		}
 		page, err := o.openReport()
 		if err != nil {

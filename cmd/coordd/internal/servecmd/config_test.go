@@ -156,7 +156,10 @@ func TestSampleConfigHasEveryKey(t *testing.T) {
 	}
 	all := regexp.MustCompile("(?m)^#([a-z-]+:)").ReplaceAllString(string(text), "$1")
 	given, every := serveCommand().Flags(), serveCommand().Flags()
-	if err := errors.Join(memberconfig.ApplyFile(given, sample), memberconfig.ApplyFile(every, tempFile(t, all))); err != nil {
+	if err := errors.Join(
+		memberconfig.ApplyFile(given, sample),
+		memberconfig.ApplyFile(every, tempFile(t, all)),
+	); err != nil {
 		t.Fatal(err)
 	}
 	every.VisitAll(func(f *pflag.Flag) {
@@ -234,7 +237,10 @@ func tempFile(t *testing.T, text string) string {
 func TestPublicListenersAreLogged(t *testing.T) {
 	for addr, want := range map[string]bool{"127.0.0.1:1": false, "0.0.0.0:1": true} {
 		var logs strings.Builder
-		memberconfig.WarnInsecure(node.Config{HTTP: addr, Gossip: addr, Log: slog.New(slog.NewTextHandler(&logs, nil))}, flagset.Flags)
+		memberconfig.WarnInsecure(
+			node.Config{HTTP: addr, Gossip: addr, Log: slog.New(slog.NewTextHandler(&logs, nil))},
+			flagset.Flags,
+		)
 		for _, warning := range []string{"INSECURE: HTTP", "INSECURE: gossip"} {
 			if got := strings.Contains(logs.String(), warning); got != want {
 				t.Errorf("%s: logged %q: got %t, want %t", addr, warning, got, want)
