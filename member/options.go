@@ -10,9 +10,9 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/config/configfile"
 	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/config/memberconfig"
-	"github.com/coordd/coordd/internal/configfile"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 )

@@ -28,7 +28,7 @@ func (p patterns) match(path string) bool {
 
 const (
 	utilities = "internal/binenc internal/errs internal/hostaddr internal/logqueue internal/retry/... " +
-		"internal/protocol/rules internal/version internal/configfile"
+		"internal/protocol/rules internal/version internal/config/configfile"
 	apiTypes = " tokens leases leases/clock leases/runs internal/protocol/timing arbiter vclock vclock/checkpoints " +
 		"vclock/peers vclock/topics "
 	engines = " internal/protocol/authority internal/protocol/fallback internal/protocol/registers " +
@@ -114,7 +114,7 @@ var libraries = map[patterns]patterns{
 	"go.uber.org/automaxprocs/...":                 "cmd/coordd/internal/servecmd",
 	"github.com/spf13/pflag":                       "cmd/... member internal/config/...",
 	"github.com/spf13/cobra/...":                   "cmd/...",
-	"go.yaml.in/...":                               "cmd/... client internal/config/... internal/configfile transport/auth",
+	"go.yaml.in/...":                               "cmd/... client internal/config/... transport/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
 	"golang.org/x/...": "arbiter/replicated leases/clock internal/hostaddr internal/identity " +
 		"internal/protocol/registers " +

@@ -11,8 +11,8 @@ import (
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/coordd/coordd/internal/config/configfile"
 	"github.com/coordd/coordd/internal/config/storeurl"
-	"github.com/coordd/coordd/internal/configfile"
 )
 
 // EnvAnnotation holds the name of a flag's environment variable.

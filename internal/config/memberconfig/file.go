@@ -12,8 +12,8 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/config/configfile"
 	"github.com/coordd/coordd/internal/config/flagset"
-	"github.com/coordd/coordd/internal/configfile"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 )

@@ -6,8 +6,8 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/coordd/coordd/internal/config/configfile"
 	"github.com/coordd/coordd/internal/config/flagset"
-	"github.com/coordd/coordd/internal/configfile"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 )

@@ -1,4 +1,4 @@
-"""Reads a client's file, as internal/configfile does. It accepts the part of YAML that such a file needs."""
+"""Reads a client's file, as internal/config/configfile does. It accepts the part of YAML that such a file needs."""
 
 import os
 import re

@@ -7,8 +7,8 @@ import (
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/coordd/coordd/internal/config/configfile"
 	"github.com/coordd/coordd/internal/config/flagset"
-	"github.com/coordd/coordd/internal/configfile"
 )
 
 // ConfigFlag names the file of a member or a client.

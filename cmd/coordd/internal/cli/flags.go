@@ -11,8 +11,8 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/config/configfile"
 	"github.com/coordd/coordd/internal/config/flagset"
-	"github.com/coordd/coordd/internal/configfile"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"

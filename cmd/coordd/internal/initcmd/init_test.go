@@ -17,7 +17,7 @@ import (
 	"github.com/coordd/coordd/arbiter/check"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/servecmd"
-	"github.com/coordd/coordd/internal/configfile"
+	"github.com/coordd/coordd/internal/config/configfile"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 )
 
