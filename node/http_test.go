@@ -89,7 +89,7 @@ func TestHTTPRequiresLoopback(t *testing.T) {
 	t.Parallel()
 	c := threeConfigs(t)[0]
 	c.HTTP = "0.0.0.0:0"
-	if _, err := node.New(c); err == nil || !strings.Contains(err.Error(), "http") ||
+	if _, err := node.New(c); err == nil || !strings.Contains(err.Error(), "Config.HTTP") ||
 		!strings.Contains(err.Error(), "loopback") {
 		t.Errorf("got %v, want an error about loopback", err)
 	}
