@@ -169,7 +169,8 @@ test-deploy: build deps ## test the files under deploy with Terraform, Kubernete
 
 # The test is compiled first, because the clusters' network has no access to modules.
 .PHONY: test-kubernetes
-test-kubernetes: build deps ## test the chart under real kubelets (Linux, as root, 15 minutes)
+test-kubernetes: build deps ## test the chart and examples/payments under real kubelets (Linux, as root, 20 minutes)
+	go build -o bin/payments ./examples/payments
 	go test -c -o bin/deploytest ./tests/deploytest
 	$(STEP) 'Kubernetes' bash -ec 'tools=$$(scripts/deploy-tools kubelet); PATH=$$PATH:$$tools COORDD_TEST_DEPLOY=1 scripts/kube-clusters env -C tests/deploytest $(CURDIR)/bin/deploytest -test.v -test.timeout 1h -test.run "^TestKubelet" $(ARGS)'
 

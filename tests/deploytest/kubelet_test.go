@@ -38,6 +38,7 @@ func TestKubelet(t *testing.T) {
 	}
 	loadImages(t)
 	t.Run("Trial", testTrial)
+	t.Run("Embedded", testEmbedded)
 	t.Run("TwoClouds", testTwoClouds)
 }
 
@@ -45,6 +46,9 @@ func TestKubelet(t *testing.T) {
 func loadImages(t *testing.T) {
 	img, dir := image{t.TempDir()}, t.TempDir()
 	run(t, []string{"OUT=" + dir, "COORDD=" + coordd}, "bash", "-euc", `
+		mkdir $OUT/payments
+		cp bin/payments examples/payments/Containerfile /etc/ssl/certs/ca-certificates.crt $OUT/payments
+
 		cd $OUT
 		mkdir -p coordd pause/root tools/root/{bin,etc}
 		cp $COORDD /etc/ssl/certs/ca-certificates.crt coordd
@@ -60,7 +64,7 @@ func loadImages(t *testing.T) {
 		echo 'postgres:x:999:999::/:/bin/sh' >tools/root/etc/passwd
 		printf 'FROM scratch\nCOPY root /\nENV PATH=/bin:%s/bin\n' $postgres >tools/Containerfile`)
 	run(t, nil, "cp", "deploy/image/Containerfile", dir+"/coordd")
-	for _, name := range []string{"pause", "coordd", "tools"} {
+	for _, name := range []string{"pause", "coordd", "payments", "tools"} {
 		tag, archive := "localhost/"+name+":test", filepath.Join(dir, name+".tar")
 		run(t, nil, img.tool("buildah", "build", "--isolation", "chroot", "-t", tag, filepath.Join(dir, name))...)
 		run(t, nil, img.tool("buildah", "push", tag, "docker-archive:"+archive+":"+tag)...)
