@@ -31,7 +31,7 @@ func (c *Config) setEphemeralDefaults(ownIP func() (netip.Addr, error)) error {
 	if port, wildcard := wildcardPort(c.Listen); wildcard && c.Advertise == "" {
 		ip, err := ownIP()
 		if err != nil {
-			return leases.Invalidf("Advertise", "",
+			return leases.Invalidf("Config.Advertise", "",
 				"the host:port at which other members can reach this one, because %v", err)
 		}
 
