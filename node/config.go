@@ -61,6 +61,7 @@ const (
 const ClientsPerCPU = admission.ClientsPerCPU
 
 // Config configures a node. Name and Listen are required, as is either DataDir or InMemory.
+// With Ephemeral, only Listen and Arbiter are required.
 type Config struct {
 	// Name identifies the member: 1 to 63 letters, digits, - and _. Two processes must never run
 	// under the same name at the same time. An ephemeral member defaults to its host name and a random suffix.
@@ -203,7 +204,7 @@ var validName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}$`)
 func (c *Config) Validate() error {
 	c.setDefaults()
 	if err := c.setEphemeralDefaults(hostaddr.Own); err != nil {
-		return err
+		return errors.Join(err) // later checks would repeat it
 	}
 
 	var problems []error

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"fmt"
+	"net"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/coordd/coordd/internal/config/configfile"
 	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/hostaddr"
 )
 
 // ConfigFlag names the file of a member or a client.
@@ -76,6 +78,9 @@ func applyConfig(fs *pflag.FlagSet) error {
 			text, err = file.ClientValue(flag, value)
 		} else if flag = c.memberFlag(file, flag, given); fs.Lookup(flag) != nil {
 			text, err = flagset.FileValue(file, fs.Lookup(flag), value)
+			if key.Value == "listen" {
+				text = localAddress(text)
+			}
 		}
 		// In arbiter recover, --cluster-id sets the ID instead of checking it.
 		if err != nil || configfile.Overridden(flag, given) || flag == clusterFlag && fs.Lookup("addr") == nil {
@@ -90,6 +95,14 @@ func applyConfig(fs *pflag.FlagSet) error {
 		}
 		return nil
 	})
+}
+
+// localAddress returns the address at which this machine reaches its own listener.
+func localAddress(listen string) string {
+	if host, port, err := net.SplitHostPort(listen); err == nil && hostaddr.Wildcard(host) {
+		return net.JoinHostPort("127.0.0.1", port)
+	}
+	return listen
 }
 
 // memberFlag returns the flag that a key of a member's file sets, or "". Keys are listed one by one, because

@@ -54,6 +54,7 @@ func TestConfig(t *testing.T) {
 		{member, "remove", "", "data-dir=DIR/d addr=a:1 ca=DIR/ca"},
 		{member, "remove --addr b:1", "", "addr=b:1 ca=DIR/ca"},
 		{member, "arbiter recover", "", "arbiter=u arbiter-id=ID max-ttl=1m"},
+		{"ephemeral: true\nlisten: :1", "get", "", "addr=127.0.0.1:1"},
 		{"listen: a:1", "get", "", "addr=a:1"},
 		{"ca: a\nadr: a:1", "get", "", `coordd: DIR/f: line 2: unknown key "adr"`},
 		{"addr: a", "get", "", `coordd: DIR/f: line 1: invalid addr "a"`},
