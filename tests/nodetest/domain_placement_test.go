@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
@@ -240,11 +239,13 @@ func TestSharedDomainsSpreadWithinTheirSite(t *testing.T) {
 	})
 }
 
-// ephemeralDelegates starts three members. The others are spares, because New waits until all vote.
-func ephemeralDelegates(size int) Config {
-	return Config{
-		Nodes: 3, Spare: size - 3, Arbiter: &setup.Settings{},
-		Configure: func(c *node.Config) { c.Ephemeral = true },
+// startReady starts the first n members, and waits until they are ready.
+func (c *Cluster) startReady(n int) {
+	for i := range n {
+		c.Restart(i)
+	}
+	for i := range n {
+		c.expect("readiness", c.Node(i).WaitReady(c.within(time.Minute)), nil)
 	}
 }
 
@@ -257,9 +258,8 @@ func (c *Cluster) stopAndDisconnect(n int, period time.Duration) {
 		stops.Go(func() {
 			time.Sleep(delay)
 			c.Stop(i)
-
-			time.Sleep(5 * time.Millisecond) // its connections close first
-			c.Partition([]string{c.Host(i)}, c.others(i))
+			c.Net.Pause(c.Host(i))
+			c.t.Cleanup(func() { c.Net.Resume(c.Host(i)) })
 		})
 	}
 	stops.Wait()
@@ -268,11 +268,8 @@ func (c *Cluster) stopAndDisconnect(n int, period time.Duration) {
 func TestDomainsReachMembersThatStay(t *testing.T) {
 	for _, size := range []struct{ from, to int }{{6, 3}, {12, 2}} {
 		t.Run(fmt.Sprintf("%d to %d", size.from, size.to), func(t *testing.T) {
-			explore(t, scenario{config: ephemeralDelegates(size.from), cost: uint64(size.from), run: func(c *Cluster) {
-				for i := range size.from {
-					c.Restart(i)
-					c.expect("readiness", c.Node(i).WaitReady(c.within(time.Minute)), nil)
-				}
+			explore(t, scenario{config: ephemeralConfig("a", "b"), cost: uint64(size.from), run: func(c *Cluster) {
+				c.startReady(size.from)
 
 				stopping := size.from - size.to
 				user := c.domainUser(size.from - 1)
@@ -305,17 +302,17 @@ func TestDomainsReachMembersThatStay(t *testing.T) {
 }
 
 func TestLastMembersReleaseTheirEmptyDomains(t *testing.T) {
-	config := ephemeralDelegates(4)
+	explore(t, scenario{config: ephemeralConfig("a", "b"), cost: 5, run: func(c *Cluster) {
+		c.startReady(3)
 
-	explore(t, scenario{config: config, cost: 5, run: func(c *Cluster) {
 		domains := []string{"@d0", "@d1", "@d2"}
 		for _, domain := range domains {
-			for i := range config.Nodes {
+			for i := range 3 {
 				c.expect("the request", c.Node(i).Domains().Request(domain), nil)
 			}
 		}
 		time.Sleep(c.between(2*time.Second, 3*time.Second))
-		c.stopAndDisconnect(config.Nodes, 50*time.Millisecond)
+		c.stopAndDisconnect(3, 50*time.Millisecond)
 
 		c.Start(3)
 		c.expect("readiness", c.Node(3).WaitReady(c.within(domainTTL/2)), nil)
