@@ -16,8 +16,9 @@ import (
 const (
 	// domainMoveTime is enough for a request to reach the delegate, and for the handover.
 	domainMoveTime = 2500 * time.Millisecond
-	// maxDomainPause is how long a handover may delay an acquire and its release.
-	maxDomainPause = 700 * time.Millisecond
+	// maxDomainPause is how long a handover may delay an acquire and its release. It allows for a
+	// leader change between the sites, but not for a request that times out.
+	maxDomainPause = 1800 * time.Millisecond
 )
 
 // domainUser is a client in a member's process.
@@ -142,6 +143,10 @@ func TestClientTakesDirectPathWhenItsDomainArrives(t *testing.T) {
 		for turn := range 6 {
 			i := (leader + turn) % len(users)
 
+			// Let the domain arrive while the client's request is on its way to the old delegate.
+			old := (i + len(users) - 1) % len(users)
+			c.Net.Delay(c.Host(i), c.Host(old), 50*time.Millisecond, 0)
+
 			stop := users[i].keepUsing(5*time.Millisecond, "@jobs")
 			c.requestDomain(i, "@jobs")
 			stop()
@@ -150,6 +155,7 @@ func TestClientTakesDirectPathWhenItsDomainArrives(t *testing.T) {
 				c.t.Errorf("turn %d: the client at %s still uses the network", turn, c.Host(i))
 			}
 			c.Node(i).Domains().Withdraw("@jobs")
+			c.Net.Delay(c.Host(i), c.Host(old), time.Millisecond, 0)
 		}
 	})
 }
@@ -299,6 +305,43 @@ func TestDomainsReachMembersThatStay(t *testing.T) {
 			}})
 		})
 	}
+}
+
+func TestStoppingDelegateSkipsMembersThatAreGone(t *testing.T) {
+	once(t, ephemeralConfig("a"), func(c *Cluster) {
+		c.startReady(5)
+		c.requestDomain(4, "@jobs")
+		c.requestDomain(3, "@jobs") // the best successor
+
+		user := c.domainUser(0)
+		held := c.hold(user.Client, "@jobs/held")
+		defer user.keepUsing(50*time.Millisecond, "@jobs")()
+
+		c.Pause(3)
+		c.Stop(4)
+		c.expect("the release", held.Release(c.within(time.Second)), nil)
+	})
+}
+
+func TestStoppingDelegateRetriesHandoverAndRelease(t *testing.T) {
+	once(t, ephemeralConfig("a"), func(c *Cluster) {
+		c.startReady(3)
+		c.requestDomain(2, "@empty")
+		c.requestDomain(2, "@jobs")
+
+		user := c.domainUser(0)
+		held := c.hold(user.Client, "@jobs/held")
+
+		for i := range 2 {
+			c.Net.Refuse(c.Host(2), c.Host(i))
+			c.Net.Break(c.Host(2), c.Host(i))
+		}
+		time.AfterFunc(500*time.Millisecond, c.Net.HealAll)
+		c.Stop(2)
+
+		user.use("@empty")
+		c.expect("the release", held.Release(c.within(time.Second)), nil)
+	})
 }
 
 func TestLastMembersReleaseTheirEmptyDomains(t *testing.T) {
