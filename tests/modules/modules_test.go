@@ -41,8 +41,6 @@ func TestApplicationsCanImportEachModule(t *testing.T) {
 		"GOMODCACHE=" + t.TempDir(), "GOSUMDB=off", "GOWORK=off", "GOFLAGS=-modcacherw -buildvcs=false",
 	}
 
-	// This version lacks a package that raft-boltdb imports. Only embedders may be affected.
-	const newMetrics = "github.com/hashicorp/go-metrics"
 	for _, pkg := range append([]string{"node", "client"}, published[1:]...) {
 		t.Run(pkg, func(t *testing.T) {
 			module := path.Join(rootModule, pkg)
@@ -51,10 +49,6 @@ func TestApplicationsCanImportEachModule(t *testing.T) {
 			}
 			mod := fmt.Sprintf("module example.com/app\ngo 1.26.0\nrequire %s %s\n", module, release)
 			src := fmt.Sprintf("package app\nimport _ %q\n", path.Join(rootModule, pkg))
-			if pkg != "node" {
-				mod += "require " + newMetrics + " v0.7.0\n"
-				src += fmt.Sprintf("import _ %q\n", newMetrics)
-			}
 			app := t.TempDir()
 			writeFile(t, filepath.Join(app, "go.mod"), []byte(mod))
 			writeFile(t, filepath.Join(app, "app.go"), []byte(src))

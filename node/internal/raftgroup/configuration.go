@@ -51,7 +51,7 @@ func (g *Group) Deletions() uint64 {
 }
 
 // configurations tracks the configurations that Raft stores. Raft does not report their indexes:
-// GetConfiguration().Index() is always 0 in hashicorp/raft 1.7.3.
+// GetConfiguration().Index() is always 0 in hashicorp/raft 1.8.0.
 type configurations struct {
 	mu        sync.Mutex      // guards the fields below; never held during I/O
 	snapshot  Configuration   // from the latest snapshot
