@@ -2,10 +2,12 @@ package client
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/holder"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
@@ -269,6 +271,13 @@ func (l *Lease) attempted() (sent clock.Instant) {
 func (l *Lease) renewFailed(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
+	// One try that times out must not hide a refusal, which needs an operator.
+	wasRefused := errs.IsAny(l.holder.RenewErr(), leases.ErrDenied, leases.ErrUnauthenticated)
+	if wasRefused && errors.Is(err, leases.ErrUnknownOutcome) {
+		return
+	}
+
 	l.holder.RenewFailed(err)
 }
 
