@@ -29,6 +29,7 @@ type membership struct {
 	driver    *authorityDriver
 	removed   *removedSet
 	prober    *prober
+	quorum    *quorumChecker
 	timeOfDay *clusterClock
 	reporter  *reporter
 	levels    *levelNegotiator
@@ -301,7 +302,7 @@ func (ms *membership) promote(g *group, target map[raft.ServerID]uint64, commit 
 func (ms *membership) addVoter(ctx context.Context, g *group, s raft.Server) error {
 	ms.log.Info("promoting member to voter", "member", s.ID)
 
-	return ms.changeVoters(ctx, func() raft.IndexFuture {
+	return ms.changeVoters(ctx, g, s.ID, func() raft.IndexFuture {
 		return g.Raft.AddVoter(s.ID, s.Address, 0, ms.cfg.ElectionTimeout)
 	})
 }
@@ -345,6 +346,11 @@ func (ms *membership) addMember(ctx context.Context, g *group, req *peerv1.JoinR
 			"remove dead members first")
 	}
 	ms.dir.RecordContact(joiner, nil)
+
+	if err := ms.quorum.checkBeforeChange(ctx, g, id); err != nil {
+		return false, err
+	}
+
 	ms.log.Info("adding member", "member", id, "at", joiner.GetAddress())
 	return false, ms.awaitConfigChange(ctx, g.Raft.AddNonvoter(id, raft.ServerAddress(id), 0, ms.cfg.ElectionTimeout))
 }
@@ -368,7 +374,13 @@ func (ms *membership) awaitConfigChange(ctx context.Context, f raft.IndexFuture)
 // changeVoters adds or removes a voter. It first clears the voter record, because the leader could
 // acknowledge nothing if the arbiter then failed with the old voters on record (A4). The caller must
 // hold changing.
-func (ms *membership) changeVoters(ctx context.Context, change func() raft.IndexFuture) error {
+func (ms *membership) changeVoters(
+	ctx context.Context, g *group, id raft.ServerID, change func() raft.IndexFuture,
+) error {
+	if err := ms.quorum.checkBeforeChange(ctx, g, id); err != nil {
+		return err
+	}
+
 	if a := ms.driver; ms.driver.inUse() {
 		a.update(func(*authority.Machine, clock.Instant) { a.changingVoters = true })
 		defer a.update(func(*authority.Machine, clock.Instant) { a.changingVoters = false })
@@ -386,7 +398,12 @@ func (ms *membership) changeVoters(ctx context.Context, change func() raft.Index
 func (ms *membership) removeServer(ctx context.Context, g *group, s raft.Server) error {
 	remove := func() raft.IndexFuture { return g.Raft.RemoveServer(s.ID, 0, ms.cfg.ElectionTimeout) }
 	if s.Suffrage == raft.Voter {
-		return ms.changeVoters(ctx, remove)
+		return ms.changeVoters(ctx, g, s.ID, remove)
 	}
+
+	if err := ms.quorum.checkBeforeChange(ctx, g, s.ID); err != nil {
+		return err
+	}
+
 	return ms.awaitConfigChange(ctx, remove())
 }

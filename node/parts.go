@@ -136,7 +136,7 @@ func (p *parts) connect(e *env) {
 	p.joinReports = &joinReports{env: e, local: p.local, driver: p.driver, received: map[string]joinReport{}}
 	*p.levels = levelNegotiator{env: e, dir: p.dir, local: p.local, driver: p.driver}
 	*p.members = membership{
-		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, prober: p.prober,
+		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, prober: p.prober, quorum: p.quorum,
 		reporter: p.reporter, levels: p.levels, timeOfDay: p.timeOfDay,
 		changing: make(chan struct{}, 1),
 	}

@@ -3,9 +3,11 @@ package node
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 
 	"github.com/hashicorp/raft"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
@@ -22,7 +24,7 @@ type quorumChecker struct {
 
 func (q *quorumChecker) check(ctx context.Context, g *group, term uint64) error {
 	began, outcome := q.clock.Now(), "confirmed"
-	err := q.countConfirmations(ctx, g, term)
+	err := q.countConfirmations(ctx, g, term, g.Servers())
 	if err != nil {
 		outcome = "failed"
 	}
@@ -31,13 +33,36 @@ func (q *quorumChecker) check(ctx context.Context, g *group, term uint64) error 
 	return err
 }
 
-// countConfirmations returns nil once a majority of voters confirm that term is still current (N4). Each
-// voter is contacted after the call and counted once by server ID. No goroutine outlives the call.
-func (q *quorumChecker) countConfirmations(ctx context.Context, g *group, term uint64) error {
+// checkBeforeChange returns nil if the voters have a quorum now, and would have one without the server with the given
+// ID (E6). A change that cannot commit would leave the voter record empty, so the takeover could make no survey (A4).
+//
+// It checks nothing for fixed members, whose configuration does not change in a deploy.
+func (q *quorumChecker) checkBeforeChange(ctx context.Context, g *group, id raft.ServerID) error {
+	if !q.cfg.Ephemeral {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, q.cfg.ElectionTimeout)
+	defer cancel()
+
+	term := g.Raft.CurrentTerm()
+	current := g.Servers()
+	others := slices.DeleteFunc(slices.Clone(current), func(s raft.Server) bool { return s.ID == id })
+
+	var checks errgroup.Group
+	checks.Go(func() error { return q.countConfirmations(ctx, g, term, current) })
+	checks.Go(func() error { return q.countConfirmations(ctx, g, term, others) })
+
+	return checks.Wait()
+}
+
+// countConfirmations returns nil once a majority of the voters in servers confirm that term is still current (N4).
+// Each voter is contacted after the call and counted once by server ID. No goroutine outlives the call.
+func (q *quorumChecker) countConfirmations(ctx context.Context, g *group, term uint64, servers []raft.Server) error {
 	self := q.local.identity()
 	var others []raft.Server
 	confirmed, all := 0, 0
-	for _, s := range g.Servers() {
+	for _, s := range servers {
 		if q.cfg.hooks.Rules.On(rules.QuorumCheckVoters) && s.Suffrage != raft.Voter {
 			continue
 		}

@@ -167,7 +167,7 @@ func (r *reconciler) mayPromote(g *group, s serverState) bool {
 func (r *reconciler) demote(ctx context.Context, g *group, id raft.ServerID) error {
 	r.log.Info("demoting member to non-voter", "member", id)
 
-	return r.members.changeVoters(ctx, func() raft.IndexFuture {
+	return r.members.changeVoters(ctx, g, id, func() raft.IndexFuture {
 		return g.Raft.DemoteVoter(id, 0, r.cfg.ElectionTimeout)
 	})
 }

@@ -40,10 +40,19 @@ func (s serverState) voterRank() int {
 // planVoters returns the ephemeral members that should vote: up to MaxVoters, taken from the sites in turn (E6).
 //
 // If there are several sites, none gets more than half of the voters. The others then have enough logs for a survey
-// after its loss. Unreachable voters stay unless their site has a replacement, so that a partition changes nothing.
+// after its loss. An unreachable voter stays only if its whole site is unreachable. A partition thus changes nothing,
+// and the dead processes of a crash loop do not outvote the live ones.
 func planVoters(servers []serverState) []raft.ServerID {
+	siteReachable := map[string]bool{}
+	for _, s := range servers {
+		if s.reachable {
+			siteReachable[s.peer.Site] = true
+		}
+	}
+
 	eligible := slices.DeleteFunc(slices.Clone(servers), func(s serverState) bool {
-		return !s.stays() || !s.reachable && !s.votes()
+		partitionedVoter := s.votes() && !siteReachable[s.peer.Site]
+		return !s.stays() || !s.reachable && !partitionedVoter
 	})
 	slices.SortStableFunc(eligible, func(a, b serverState) int { return cmp.Compare(a.voterRank(), b.voterRank()) })
 

@@ -18,6 +18,7 @@ func TestPlanVoters(t *testing.T) {
 		{"one large site of three", "a1vl a2 a3 a4 b1 c1", "a1 a2 b1 c1"},
 		{"partition", "a1vl a2v a3 b1vu b2vu b3u", "a1 a2 b1 b2"},
 		{"replacement", "a1vl b1vu b2", "a1 b2"},
+		{"crash loop", "a1vl a2v a3vu a4vu a5", "a1 a2 a5"},
 		{"departures", "a1vls a2vr a3", "a3"},
 		{"all stop", "a1vls b1vs", ""},
 	} {

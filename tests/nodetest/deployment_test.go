@@ -342,8 +342,13 @@ func (d *deployment) wantService(limit time.Duration, tolerated ...error) {
 		}
 	}
 
+	d.wantGrantsWithin(limit)
+}
+
+func (d *deployment) wantGrantsWithin(limit time.Duration) {
 	d.resultsMu.Lock()
 	defer d.resultsMu.Unlock()
+
 	d.wantWithin("the slowest acquire", d.slowest, limit)
 }
 

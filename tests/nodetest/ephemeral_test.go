@@ -140,6 +140,56 @@ func TestEphemeralClusterSurvivesItsLargerSite(t *testing.T) {
 	}))
 }
 
+// The leader learns of a start or a stop sooner than of a crash.
+func TestEphemeralMembersComeAndGoRightAfterACrash(t *testing.T) {
+	large(t)
+	race.SkipSlow(t)
+	t.Parallel()
+
+	crashAndStop := func(d *deployment, leaving *replica, crashed ...*replica) {
+		leaving.cancel()
+		<-leaving.done
+
+		d.kill(crashed...)
+		d.stop(leaving)
+	}
+
+	for name, tc := range map[string]struct {
+		sites []string // one for each replica
+		run   func(d *deployment)
+	}{
+		"restart": {[]string{"", ""}, func(d *deployment) {
+			d.kill(d.replicas[1])
+			d.start(1)
+		}},
+		"stop": {[]string{"", "", ""}, func(d *deployment) {
+			crashAndStop(d, d.replicas[1], d.replicas[2])
+		}},
+		"stop after a site loss": {[]string{"a", "b", "a", "b"}, func(d *deployment) {
+			crashAndStop(d, d.replicas[2], d.at("b")...)
+		}},
+		"crash loop": {[]string{"", "", ""}, func(d *deployment) {
+			for range 3 {
+				d.start(2)
+				time.Sleep(4 * time.Second)
+				d.kill(d.replicas[3:]...)
+				time.Sleep(2 * time.Second)
+			}
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			explore(t, deployed(ephemeralConfig(tc.sites...), len(tc.sites), func(d *deployment) {
+				d.waitForSave()
+				tc.run(d)
+
+				d.waitSettled()
+				d.waitForSave()
+				d.wantGrantsWithin(10 * time.Second)
+			}))
+		})
+	}
+}
+
 func TestPartitionRemovesNoEphemeralMember(t *testing.T) {
 	large(t)
 	race.SkipSlow(t)
