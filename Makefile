@@ -19,9 +19,9 @@ OTHER_MODULES := client/k8slock examples/nightly-billing bench
 MODULES := . $(GUARD_MODULES) $(OTHER_MODULES)
 
 # These packages test with real clocks and processes, so they run one at a time.
-REALTIME := ./examples/site-loss ./node ./tests/storetest ./transport/gateway ./node/internal/gossip \
+REALTIME := ./examples/site-loss ./node ./tests/storetest ./internal/rpc/gateway ./node/internal/gossip \
 	$(addprefix ./cmd/coordd/internal/,drill/... runcmd supervisor)
-PROCESSES := ./cmd/coordd
+PROCESSES := ./cmd/coordd/internal/e2e
 # Only this test has members with the race detector. In the others, it would just slow the proxies.
 RACE_PROCESSES := ^TestLeasesSurviveTheirLeader$$
 GUARDS := ./tokens/guard/...
@@ -30,7 +30,7 @@ SCENARIOS := ./tests/nodetest
 # A process then uses only one core, so two run at once.
 RACE_SCENARIOS := Safe EveryAuthorityChange|JobsSurviveSiteLoss|RollingRestart|TopicDelivers|WatchDelivers
 # These only compute, or use virtual time.
-VIRTUAL := ./arbiter/replicated ./internal/protocol/... ./internal/state/... ./leases/table ./tests/sim ./vclock/...
+VIRTUAL := ./arbiter/replicated ./internal/protocol/... ./internal/state/... ./tests/sim ./vclock/...
 # The race detector has nothing to check in these.
 NO_RACE := ./tests/arch ./tests/deploytest
 OTHERS = $(filter-out $(shell go list $(REALTIME) $(PROCESSES) $(GUARDS) $(SCENARIOS) $(VIRTUAL) $(NO_RACE)),$(shell go list ./...))
@@ -77,7 +77,7 @@ bin/ca-certificates.crt:
 .PHONY: man
 man: ## generate the man pages into bin/man
 	rm -rf bin/man && mkdir -p bin/man
-	go test -count=1 -run '^TestManPages$$' ./cmd/coordd -man-dir '$(CURDIR)/bin/man'
+	go test -count=1 -run '^TestManPages$$' $(PROCESSES) -man-dir '$(CURDIR)/bin/man'
 	gzip -9n bin/man/*.1
 
 .PHONY: release release-check
@@ -177,7 +177,7 @@ test-kubernetes: build deps ## test the chart and examples/payments under real k
 # test-full runs the same Go test, so soak needs only the comparison.
 .PHONY: test-upgrade proto-compatibility
 test-upgrade: deps proto-compatibility ## upgrade a loaded cluster from the commit in tests/baseline, and back
-	$(STEP) 'rolling upgrade' env COORDD_TIER=soak $(GOTEST) -count=1 -run '^TestRollingUpgrade$$' ./cmd/coordd
+	$(STEP) 'rolling upgrade' env COORDD_TIER=soak $(GOTEST) -count=1 -run '^TestRollingUpgrade$$' $(PROCESSES)
 
 proto-compatibility:
 	$(STEP) 'protos against the baseline' bash -o pipefail -c 'scripts/baseline transport/api | $(TOOL) buf breaking transport/api --against "-#format=tar,subdir=transport/api"'
@@ -229,7 +229,7 @@ generate: ## regenerate Go code and the OpenAPI file from the protos
 
 .PHONY: generate-cli
 generate-cli: ## regenerate docs/reference/cli.md from the commands
-	go test -count=1 -run '^TestCLIDocs$$' ./cmd/coordd -update
+	go test -count=1 -run '^TestCLIDocs$$' $(PROCESSES) -update
 
 .PHONY: generate-check
 generate-check:

@@ -5,8 +5,8 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // Size limits for one log entry. Larger entries would delay heartbeats.

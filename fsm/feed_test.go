@@ -14,8 +14,8 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // feedModel is a reference implementation of feed that stores every position and change.

@@ -1,5 +1,8 @@
 // Package fsm replicates the lease table with hashicorp/raft. FSM applies log entries, and Proposer
-// batches ops into them (group commit). Applications use packages client and node instead.
+// batches ops into them (group commit).
+//
+// It is not for applications, which use packages client and member. Its API has internal types, and
+// may change in any release.
 package fsm
 
 import (
@@ -10,8 +13,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // Applied is the result of applying one log entry.

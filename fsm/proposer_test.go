@@ -16,9 +16,9 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

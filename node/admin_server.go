@@ -6,14 +6,14 @@ import (
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/gossip"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
-	"github.com/coordd/coordd/transport/server"
 )
 
 // adminServer serves the admin API. Followers forward cluster-wide requests to the leader.

@@ -205,7 +205,7 @@ func requirementOf(t *testing.T, service, method string) string {
 		}
 	}
 	if service != "Peer" {
-		t.Fatalf("%s.%s has no rule: add one to transport/server/rules.go and to this test", service, method)
+		t.Fatalf("%s.%s has no rule: add one to internal/rpc/server/rules.go and to this test", service, method)
 	}
 	return "member"
 }

@@ -12,7 +12,7 @@ import (
 	"strings"
 
 	"github.com/coordd/coordd/internal/hostaddr"
-	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/leases"
 )
 

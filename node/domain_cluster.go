@@ -8,19 +8,19 @@ import (
 
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/delegation"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/protocol/timing"
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/lessor"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/auth"
-	"github.com/coordd/coordd/transport/server"
 )
 
 // domainCluster implements domains.Cluster.

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/fsm"
-	"github.com/coordd/coordd/internal/admission"
+	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases/clock"

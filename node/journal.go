@@ -11,8 +11,8 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node/internal/statesync"
-	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/topics"
 )
@@ -32,7 +32,7 @@ type Event struct {
 	Owner  *leases.Owner `json:"owner,omitempty"`
 	More   int           `json:"more,omitempty"` // number of similar events that were suppressed
 
-	Control server.JobControl `json:"control,omitzero"`
+	Control runs.JobControl `json:"control,omitzero"`
 }
 
 // Event kinds.
@@ -112,7 +112,7 @@ func (j *journal) record(e Event) {
 }
 
 // recordControl limits only failures, which clients retry. An admin may pause a thousand jobs at once.
-func (j *journal) recordControl(c server.JobControl) {
+func (j *journal) recordControl(c runs.JobControl) {
 	j.mu.Lock()
 	allowed := !c.Failed || j.failedLimiter.allow(j.clock.Now(), failedBurst)
 	j.mu.Unlock()

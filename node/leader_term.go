@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 
 	"github.com/coordd/coordd/fsm"
-	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/lessor"
 )

@@ -17,7 +17,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/keepalive"
 
-	"github.com/coordd/coordd/internal/admission"
+	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/gateway"
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/await"
@@ -26,8 +28,6 @@ import (
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/gateway"
-	"github.com/coordd/coordd/transport/server"
 )
 
 // listeners holds the node's servers. They are set by open.

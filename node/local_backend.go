@@ -4,11 +4,11 @@ import (
 	"cmp"
 	"context"
 
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/lessor"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/transport/server"
 )
 
 // localBackend serves requests from this node's lessors. It never forwards them.

@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/identity"
-	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/survey"
+	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/raftgroup"

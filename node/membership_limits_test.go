@@ -10,13 +10,13 @@ import (
 	"testing"
 	"time"
 
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
 func peerClient(t *testing.T, address string, tls *transport.TLS) peerv1.PeerClient {

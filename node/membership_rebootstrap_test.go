@@ -8,8 +8,8 @@ import (
 
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/nodehook"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/disk/boltstore"
 	"github.com/coordd/coordd/node/internal/disk/savefile"
 	"github.com/coordd/coordd/vclock"

@@ -5,7 +5,8 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/fsm"
-	"github.com/coordd/coordd/internal/admission"
+	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases"
@@ -14,7 +15,6 @@ import (
 	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/statesync"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
-	"github.com/coordd/coordd/transport/server"
 )
 
 // parts holds the parts of a node. Each has its own state and locks, and refers only to the parts that

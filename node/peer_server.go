@@ -13,15 +13,15 @@ import (
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/table"
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/statesync"
 	"github.com/coordd/coordd/node/internal/surveyor"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
 // peerServer serves requests from other members. Package server authenticates the callers.

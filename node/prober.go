@@ -12,14 +12,14 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/internal/identity"
-	"github.com/coordd/coordd/internal/mux"
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/node/internal/statesync"
 	"github.com/coordd/coordd/transport"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
 // prober exchanges Hello messages with other members, and records the results in the directory.

@@ -10,9 +10,9 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/directory"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
 // quorumChecker confirms that a leader still has a quorum.

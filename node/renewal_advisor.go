@@ -7,8 +7,8 @@ import (
 
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/protocol/timing"
-	"github.com/coordd/coordd/leases/table"
 )
 
 const (

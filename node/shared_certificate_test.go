@@ -10,12 +10,12 @@ import (
 
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/pki"
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
 // The certificate names no member's address.

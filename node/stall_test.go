@@ -11,12 +11,12 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/nodehook"
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/stalltest"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
 // The node acknowledges nothing, even after the write completes. Close returns while the write

@@ -5,8 +5,8 @@ import (
 	"net/http"
 	"sync"
 
+	"github.com/coordd/coordd/internal/rpc/gateway"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport/gateway"
 )
 
 // statusHandler implements Node.Handler. It creates its gateway at the first request, because most nodes get none.

@@ -6,9 +6,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/coordd/coordd/internal/admission"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/retry"
+	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/leases"
 )
 

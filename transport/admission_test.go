@@ -34,7 +34,7 @@ func refuseHandshakes(
 				defer conn.Close()
 				conn.SetReadDeadline(time.Now().Add(delay))
 				if io.Copy(io.Discard, conn); accepted.Add(1) <= refusals {
-					conn.Write([]byte{21, 3, 3, 0, 2, 2, 90}) // as in internal/admission/handshake.go
+					conn.Write([]byte{21, 3, 3, 0, 2, 2, 90}) // as in internal/rpc/admission/handshake.go
 				}
 			}()
 		}

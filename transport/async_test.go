@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/transport/server"
 )
 
 // asyncBackend is a backend whose sessions support callbacks. Like a node, it fails pending calls

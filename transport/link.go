@@ -23,12 +23,12 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
-	"github.com/coordd/coordd/internal/admission"
 	"github.com/coordd/coordd/internal/errs"
-	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/mux"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 const (

@@ -17,7 +17,9 @@ import (
 	"google.golang.org/grpc"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
-	"github.com/coordd/coordd/internal/admission"
+	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/gateway"
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/internal/testing/syncbuf"
@@ -25,8 +27,6 @@ import (
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/transport/auth"
-	"github.com/coordd/coordd/transport/gateway"
-	"github.com/coordd/coordd/transport/server"
 )
 
 // Each client below sends much less than it makes the member keep, or has no quota.

@@ -15,14 +15,14 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/server"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
-	"github.com/coordd/coordd/transport/internal/wire"
-	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock"
 )
 

@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/rpc/mux"
 )
 
 // testCA issues certificates into a temporary directory.

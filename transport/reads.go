@@ -6,10 +6,10 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 // Get implements leases.Reader. It finds the serving node as Open does.

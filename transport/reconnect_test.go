@@ -20,13 +20,13 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/coordd/coordd/internal/admission"
-	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/mux"
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
-	"github.com/coordd/coordd/transport/server"
 )
 
 func TestOnlyAQuietConnectionIsReplaced(t *testing.T) {

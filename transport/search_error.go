@@ -9,7 +9,7 @@ import (
 	"syscall"
 
 	"github.com/coordd/coordd/internal/errs"
-	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/vclock/peers"
 )

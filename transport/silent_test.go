@@ -7,11 +7,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
-	"github.com/coordd/coordd/transport/server"
 )
 
 // serveManyClients runs a member of the cluster of n1 and n2, which reports many clients.

@@ -5,8 +5,8 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/transport"
-	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	memberpeers "github.com/coordd/coordd/vclock/peers"

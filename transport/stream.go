@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 // streamOpener opens a server stream.

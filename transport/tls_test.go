@@ -19,12 +19,12 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 
-	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/rpc/mux"
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/server"
 )
 
 // load issues a certificate and loads it.

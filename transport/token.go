@@ -11,7 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/coordd/coordd/transport/internal/wire"
+	"github.com/coordd/coordd/internal/rpc/wire"
 )
 
 const (

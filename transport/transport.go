@@ -7,8 +7,8 @@ import (
 	"net"
 
 	"github.com/coordd/coordd/internal/hostaddr"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 // Network creates listeners and connections. Implementations must be safe for concurrent use.

@@ -13,15 +13,15 @@ import (
 
 	"golang.org/x/net/http2"
 
-	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/rpc/mux"
+	"github.com/coordd/coordd/internal/rpc/server"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/internal/wire"
-	"github.com/coordd/coordd/transport/server"
 )
 
 // Both ends detect a silent partition, and the client moves to the other node.

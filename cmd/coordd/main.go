@@ -1,59 +1,6 @@
 // Command coordd is the server and the command-line client of a lease cluster.
 package main
 
-import (
-	"context"
-	"os"
-	_ "time/tzdata" // schedules name zones, and the container image has no zone files
+import "github.com/coordd/coordd/cmd/coordd/internal/app"
 
-	"github.com/spf13/cobra"
-
-	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
-	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/cmd/coordd/internal/drillcmd"
-	"github.com/coordd/coordd/cmd/coordd/internal/initcmd"
-	"github.com/coordd/coordd/cmd/coordd/internal/jobcmd"
-	"github.com/coordd/coordd/cmd/coordd/internal/leasecmd"
-	"github.com/coordd/coordd/cmd/coordd/internal/runcmd"
-	"github.com/coordd/coordd/cmd/coordd/internal/servecmd"
-	"github.com/coordd/coordd/cmd/coordd/internal/statecmd"
-	"github.com/coordd/coordd/internal/version"
-)
-
-func main() {
-	os.Exit(cli.Execute(context.Background(), rootFor(os.Args[1:]), os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
-}
-
-// rootFor returns the commands that args need. Scripts call run often, so it does not build the others.
-func rootFor(args []string) *cobra.Command {
-	if len(args) == 0 || args[0] != "run" {
-		return newRoot()
-	}
-	root := emptyRoot()
-	root.AddCommand(runcmd.NewRun())
-	return cli.Setup(root)
-}
-
-func emptyRoot() *cobra.Command {
-	return &cobra.Command{
-		Use:     "coordd COMMAND",
-		Long:    "coordd grants exclusive leases with fencing tokens, and survives the loss of a site.",
-		Example: `  coordd run nightly -- ./backup.sh    # one machine at a time; start coordd dev first`,
-		Version: version.String(),
-	}
-}
-
-func newRoot() *cobra.Command {
-	root := emptyRoot()
-	cli.AddSection(root, "Jobs and leases",
-		runcmd.NewRun(), runcmd.NewCron(), jobcmd.NewJob(), leasecmd.NewLease(), leasecmd.NewFence(),
-		statecmd.NewCheckpoint(), statecmd.NewTopic())
-	cli.AddSection(root, "Cluster",
-		servecmd.NewDev(), initcmd.NewInit(), servecmd.NewServe(), admincmd.NewStatus(), statecmd.NewEvents(),
-		admincmd.NewTransferLeadership(), admincmd.NewRemove(), admincmd.NewGossip(), admincmd.NewCert())
-	cli.AddSection(root, "Failover and recovery",
-		admincmd.NewArbiter(), admincmd.NewAuthority(), admincmd.NewFailover(),
-		admincmd.NewTakeover(), servecmd.NewRecover(), drillcmd.NewDrill())
-	root.AddCommand(admincmd.NewImport(), runcmd.NewCopyTo(), newVersion())
-	return cli.Setup(root)
-}
+func main() { app.Main() }

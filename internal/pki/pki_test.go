@@ -11,8 +11,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/mux"
 	"github.com/coordd/coordd/internal/pki"
+	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 )

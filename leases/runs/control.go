@@ -105,3 +105,13 @@ type Failure struct {
 	Reason string `json:"reason,omitempty"`
 	Output string `json:"output,omitempty"` // empty unless the job keeps it
 }
+
+// JobControl is an operator's request to change a job. Its JSON encoding is part of the journal.
+type JobControl struct {
+	Action  string `json:"action"`            // pause, resume, trigger, cancel, clear or remove
+	Job     string `json:"job"`               // empty for the resumption of all jobs
+	Detail  string `json:"detail,omitempty"`  // such as a reason or keys
+	Subject string `json:"subject,omitempty"` // empty without TLS
+	Remote  string `json:"remote"`            // the caller's address
+	Failed  bool   `json:"failed,omitempty"`  // the call failed, but may have taken effect
+}

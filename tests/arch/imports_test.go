@@ -33,7 +33,7 @@ const (
 		"vclock/peers vclock/topics "
 	engines = " internal/protocol/authority internal/protocol/fallback internal/protocol/registers " +
 		"internal/protocol/survey internal/state/checkpointsync internal/state/topicsync "
-	dialing = " transport transport/api/coordd/v1 transport/internal/wire internal/mux internal/admission "
+	dialing = " transport transport/api/coordd/v1 internal/rpc/wire internal/rpc/mux internal/rpc/admission "
 	drills  = " cmd/coordd/internal/drill/... internal/history internal/faulty "
 )
 
@@ -41,11 +41,11 @@ const (
 // matching row applies. Only coorddtest may import test code, so no program links it.
 var components = []struct{ packages, mayImport patterns }{
 	{utilities + " tokens leases/clock arbiter vclock internal/state/memsnapshot", ""},
-	{"transport/api/...", "transport/api/..."},
+	{"transport/api/... internal/rpc/api/...", "transport/api/..."},
 	{"tokens/guard/...", "tokens/..."},
-	{"leases/... internal/protocol/timing", "tokens leases"},
-	{"internal/protocol/proof internal/admission", "leases"},
-	{"internal/pki", "leases internal/mux"},
+	{"leases/... internal/protocol/table internal/protocol/timing", "tokens leases"},
+	{"internal/protocol/proof internal/rpc/admission", "leases"},
+	{"internal/pki", "leases internal/rpc/mux"},
 	{"internal/identity", apiTypes + "internal/protocol/proof"},
 	{
 		"arbiter/blob arbiter/dynamodb arbiter/postgres arbiter/replicated",
@@ -61,26 +61,27 @@ var components = []struct{ packages, mayImport patterns }{
 		"arbiter/... vclock/... internal/protocol/holder node/internal/gossip " +
 			"cmd/coordd/internal/locktable", apiTypes,
 	},
-	{"internal/protocol/delegation", apiTypes + "leases/table internal/protocol/holder"},
+	{"internal/protocol/delegation", apiTypes + "internal/protocol/table internal/protocol/holder"},
 	{
 		"internal/protocol/registers",
-		apiTypes + "leases/table internal/protocol/authority internal/protocol/proof",
+		apiTypes + "internal/protocol/table internal/protocol/authority internal/protocol/proof",
 	},
-	{"fsm" + engines, apiTypes + "internal/protocol/proof leases/table"},
+	{"fsm" + engines, apiTypes + "internal/protocol/proof internal/protocol/table"},
 	{"internal/health", "leases leases/runs arbiter internal/protocol/authority transport/api/coordd/v1"},
 	{dialing, apiTypes + dialing},
-	{"transport/...", apiTypes + dialing + "transport/... internal/health"},
+	{"transport/... internal/rpc/...", apiTypes + "transport/... internal/rpc/... internal/health"},
 	{"coorddtest", apiTypes + "arbiter/setup client node internal/nodehook internal/testing/memnet"},
 	{"client", apiTypes + "transport tokens/guard internal/protocol/holder"},
 	{
 		"node/internal/lessor",
 		apiTypes +
-			"fsm leases/table internal/protocol/delegation internal/protocol/fallback internal/protocol/proof " +
+			"fsm internal/protocol/table internal/protocol/delegation internal/protocol/fallback internal/protocol/proof " +
 			"node/internal/await node/internal/metrics",
 	},
-	{"node/... internal/nodehook", apiTypes + engines + `fsm leases/table transport/... node/internal/...
+	{"node/... internal/nodehook", apiTypes + engines + `fsm internal/protocol/table transport/... node/internal/...
 		internal/protocol/delegation internal/state/arbiterqueue
-		node/internal/gossip internal/health internal/admission internal/identity internal/state/memsnapshot internal/mux internal/nodehook internal/protocol/proof internal/state/runstore`},
+		internal/health internal/rpc/... internal/identity internal/state/memsnapshot
+		internal/nodehook internal/protocol/proof internal/state/runstore`},
 	{
 		drills, apiTypes + drills + "transport/auth " +
 			"arbiter/replicated arbiter/setup client node transport transport/api/... internal/protocol/authority",
@@ -89,7 +90,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{"member", apiTypes + "client node internal/config/..."},
 	{
 		"cmd/... examples/...",
-		apiTypes + engines + drills + `cmd/... internal/config/... member client node fsm leases/table
+		apiTypes + engines + drills + `cmd/... internal/config/... member client node fsm internal/protocol/table
 		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki`,
 	},
 }
@@ -104,8 +105,8 @@ var libraries = map[patterns]patterns{
 	"github.com/Azure/...":                         "arbiter/blob",
 	"github.com/jackc/...":                         "arbiter/postgres",
 	"github.com/coreos/... github.com/go-jose/...": "transport/auth",
-	"github.com/google/btree":                      "leases/table",
-	"github.com/grpc-ecosystem/...":                "transport/gateway/...",
+	"github.com/google/btree":                      "internal/protocol/table",
+	"github.com/grpc-ecosystem/...":                "internal/rpc/gateway/...",
 	"github.com/hashicorp/memberlist":              "node/internal/gossip",
 	"github.com/hashicorp/raft-boltdb/v2":          "node/internal/disk/boltstore",
 	"github.com/netresearch/go-cron":               "leases/runs",
@@ -118,8 +119,8 @@ var libraries = map[patterns]patterns{
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
 	"golang.org/x/...": "arbiter/replicated leases/clock internal/hostaddr internal/identity " +
 		"internal/protocol/registers " +
-		"internal/state/runstore internal/admission leases node node/internal/domains transport/auth transport/server cmd/...",
-	"google.golang.org/...": "transport/... node/... cmd/coordd/internal/drill/... " +
+		"internal/state/runstore internal/rpc/admission leases node node/internal/domains transport/auth internal/rpc/server cmd/...",
+	"google.golang.org/...": "transport/... internal/rpc/... node/... cmd/coordd/internal/drill/... " +
 		"cmd/coordd/internal/cli cmd/coordd/internal/admincmd",
 }
 
@@ -204,7 +205,7 @@ func TestInternalStaysSmall(t *testing.T) {
 func TestForbiddenImportsAreDetected(t *testing.T) {
 	for pkg, path := range map[string]string{
 		"client":                 module + "/node",
-		"transport":              module + "/transport/server",
+		"transport":              module + "/internal/rpc/server",
 		"cmd/coordd":             module + "/internal/testing/ports",
 		"internal/testing/ports": module + "/node",
 		"nodes":                  module + "/leases",

@@ -21,10 +21,10 @@ import (
 // deterministic lists the packages that must behave identically on every node, with their exempt
 // files. Apply never calls code in those files.
 var deterministic = map[string][]string{
-	"leases":          {"id.go"}, // generates client IDs
-	"leases/table":    nil,
-	"internal/binenc": nil,
-	"fsm":             {"proposer.go", "watch.go"}, // run only on the leader or for watchers
+	"leases":                  {"id.go"}, // generates client IDs
+	"internal/protocol/table": nil,
+	"internal/binenc":         nil,
+	"fsm":                     {"proposer.go", "watch.go"}, // run only on the leader or for watchers
 }
 
 // Deterministic files may not use these sources of variation.

@@ -12,7 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/internal/protocol/authority"
-	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/internal/protocol/table"
 )
 
 // unadopted returns three nodes that are configured with an arbiter but have not adopted it.

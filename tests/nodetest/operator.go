@@ -9,10 +9,10 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/coordd/coordd/internal/history"
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
 // Operator breaks leases from its own host, using the RPC with which members forward such requests

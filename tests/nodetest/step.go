@@ -7,7 +7,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
-	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/internal/protocol/table"
 )
 
 // Steps lists the values of Step that occur during bootstrap, takeover, failback and handover.

@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/holder"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 

@@ -3,7 +3,7 @@ package sim
 import (
 	"slices"
 
-	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/internal/protocol/table"
 )
 
 // campaign runs a pre-vote and then an election.

@@ -6,7 +6,7 @@ import (
 
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
-	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/internal/protocol/table"
 )
 
 // configuration is a Raft group's membership. It is immutable and shared between logs.

@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
 )

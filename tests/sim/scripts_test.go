@@ -8,8 +8,8 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/holder"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/protocol/timing"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // Each script breaks an invariant when the rule that it is named after is disabled.

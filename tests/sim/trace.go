@@ -5,7 +5,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/leases/table"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/tokens"
 )
 

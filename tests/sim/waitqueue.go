@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // waitQueue holds the pending acquires for one name in FIFO order. At most one is proposed.

@@ -4,3 +4,5 @@ lint:
   except: [SERVICE_SUFFIX] # coordd.v1.Coordd needs no suffix
 breaking:
   use: [FILE]
+  ignore_only:
+    FILE_SAME_GO_PACKAGE: [coordd/peer] # its Go package is internal

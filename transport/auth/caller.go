@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/errs"
-	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/leases"
 )
 

@@ -25,11 +25,11 @@ import (
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
 
-	"github.com/coordd/coordd/internal/admission"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/hostaddr"
+	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport/internal/wire"
 )
 
 const (

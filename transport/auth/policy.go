@@ -24,7 +24,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/coordd/coordd/internal/admission"
+	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/leases"
 )
 

@@ -179,7 +179,7 @@ def test_new_client_backs_off_from_a_busy_member(valid: dict[str, Any]) -> None:
     class Busy(socketserver.BaseRequestHandler):
         def handle(self) -> None:
             hellos.append(self.request.recv(1 << 16))
-            self.request.sendall(bytes([21, 3, 3, 0, 2, 2, 90]))  # as in internal/admission/handshake.go
+            self.request.sendall(bytes([21, 3, 3, 0, 2, 2, 90]))  # as in internal/rpc/admission/handshake.go
 
     with socketserver.TCPServer(("127.0.0.1", 0), Busy) as busy:
         threading.Thread(target=busy.serve_forever, args=[0.01]).start()
@@ -200,7 +200,7 @@ def test_holder_waits_while_its_handshake_is_queued(valid: dict[str, Any]) -> No
         def handle(self) -> None:
             hellos.append(self.request.recv(1 << 16))
             while not done.wait(0.1):
-                self.request.sendall(bytes([21, 3, 3, 0, 2, 1, 112]))  # as in internal/admission/handshake.go
+                self.request.sendall(bytes([21, 3, 3, 0, 2, 1, 112]))  # as in internal/rpc/admission/handshake.go
 
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Queued) as busy:
         threading.Thread(target=busy.serve_forever, args=[0.01]).start()

@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // BenchmarkSwap measures the CPU cost of one write that renews 100 leases.

@@ -3,8 +3,8 @@ package fallback
 import (
 	"context"
 
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // Check returns the state of h's token, using a linearizable read. Errors match

@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // flow is one kind of work for one policy rule. While the arbiter is congested, each flow may start only

@@ -14,9 +14,9 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 )
 
 const arbiterLatency = 20 * time.Millisecond

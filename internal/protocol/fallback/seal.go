@@ -5,8 +5,8 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // NewSeal returns a Rewrite that moves one shard to the epoch of an import, which blocks writes

@@ -12,8 +12,8 @@ import (
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // Group waits for group until ctx ends. what names the goroutines in the error.

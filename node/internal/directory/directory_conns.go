@@ -9,10 +9,10 @@ import (
 
 	"google.golang.org/grpc"
 
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
 // Dial returns a client for the peer service at an address. Its connection is shared.

@@ -5,9 +5,9 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/internal/identity"
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
 func TestDirectoryClosesUnusedConnections(t *testing.T) {

@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // idleInterval is how long the expiry loop sleeps when there are no deadlines. A new one wakes it.

@@ -14,8 +14,8 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/fallback"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/await"
 )
 

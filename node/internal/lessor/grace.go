@@ -2,9 +2,9 @@ package lessor
 
 import (
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // gracePeriod is the time after a takeover in which holders reclaim their leases and no new leases

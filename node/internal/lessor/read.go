@@ -4,8 +4,8 @@ import (
 	"context"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // Get returns the confirmed state of a name (N5). It reports a name as free only if the grace

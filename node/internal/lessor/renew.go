@@ -4,9 +4,9 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // renew extends lease deadlines in memory. Without an arbiter it first runs a quorum check, so that

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // replicator stores leases and tracks their lifetimes, in the Raft log, the arbiter or a

@@ -6,9 +6,9 @@ import (
 	"errors"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/leases/table"
 )
 
 // withdraw cancels an attempt. Its op is ordered after any grant in flight. Delayed duplicates of

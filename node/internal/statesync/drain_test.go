@@ -7,11 +7,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/coordd/coordd/internal/mux"
+	"github.com/coordd/coordd/internal/rpc/mux"
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
 	"github.com/coordd/coordd/vclock/topics"

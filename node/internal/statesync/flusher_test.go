@@ -12,12 +12,12 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/state/topicsync"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/node/internal/disk/savefile"
 	"github.com/coordd/coordd/node/internal/disk/stall"
-	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 

@@ -7,10 +7,10 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
-	"github.com/coordd/coordd/transport/server"
 )
 
 // The redial delay doubles from minRedial to maxRedial. A long-lived stream resets it.

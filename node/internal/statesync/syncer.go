@@ -11,6 +11,8 @@ import (
 
 	"google.golang.org/grpc"
 
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/state/checkpointsync"
 	"github.com/coordd/coordd/internal/state/topicsync"
 	"github.com/coordd/coordd/leases"
@@ -18,8 +20,6 @@ import (
 	"github.com/coordd/coordd/node/internal/disk/savefile"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
-	"github.com/coordd/coordd/transport/server"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"

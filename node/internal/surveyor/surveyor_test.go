@@ -17,13 +17,13 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/survey"
+	"github.com/coordd/coordd/internal/protocol/table"
+	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/node/internal/disk/boltstore"
 	"github.com/coordd/coordd/tokens"
-	peerv1 "github.com/coordd/coordd/transport/api/coordd/peer/v1"
 )
 
 type storage struct {

@@ -23,7 +23,7 @@ TICKET = re.compile(r"coordd-ticket/[0-9a-f]{40}")
 REFRESH_WAIT = 0.1
 KEEP_TICKET = 1.0  # seconds after a response had it
 NO_TICKET = "coordd-new"  # in its place, it lets a busy member refuse a client that holds no lease
-# The second protocol asks a member to send QUEUED_ALERT while the handshake waits (internal/admission/handshake.go).
+# The second protocol asks a member to send QUEUED_ALERT while the handshake waits (internal/rpc/admission/handshake.go).
 PROTOCOLS, QUEUED_ALERT = ["http/1.1", "coordd-queued"], bytes([21, 3, 3, 0, 2, 1, 112])
 JWT = re.compile(rb"[\w-]+\.[\w-]+\.[\w-]*")
 

@@ -18,8 +18,8 @@ import (
 	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	leasetable "github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
-	leasetable "github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 

@@ -16,9 +16,9 @@ import (
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	leasetable "github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
-	leasetable "github.com/coordd/coordd/leases/table"
 	"github.com/coordd/coordd/tokens"
 )
 

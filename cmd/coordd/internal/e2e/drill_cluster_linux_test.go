@@ -1,0 +1,168 @@
+package e2e
+
+import (
+	"encoding/json"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/cmd/coordd/internal/drillcmd"
+	"github.com/coordd/coordd/internal/testing/ports"
+)
+
+// startStaging starts an in-memory cluster of three, with --enable-drills on the named members.
+func startStaging(t *testing.T, drilled ...string) (addrs []string, members []*process) {
+	t.Helper()
+	at, _ := emptyTable(t, quickSettings...)
+	port := freePorts(t, 3)
+	for i, name := range []string{"n1", "n2", "n3"} {
+		addrs = append(addrs, ports.Loopback(port+i*portStep))
+		line := at.flags("serve", "--name", name, "--listen", addrs[i],
+			"--rebootstrap-after", testRebootstrap.String(), "--election-timeout", testElection.String())
+		for _, d := range drilled {
+			if d == name {
+				line = append(line, "--enable-drills")
+			}
+		}
+		members = append(members, startProcess(t, soakRaceCommand(t, line...)))
+	}
+	waitAllServing(t, addrs)
+	return addrs, members
+}
+
+// waitAllServing waits until every address reports a serving cluster with three voters.
+func waitAllServing(t *testing.T, addrs []string) {
+	t.Helper()
+	for _, addr := range addrs {
+		eventually(t, changeTimeout, addr+" reports a serving cluster with three voters", func() bool {
+			view, ok := clusterStatus(t, addr)
+			return ok && voters(view) == 3
+		})
+	}
+}
+
+func runDrills(t *testing.T, addr string, names ...string) (view drillcmd.DrillView, got result) {
+	t.Helper()
+	got = command(t, append([]string{"drill", "run", "--cluster", addr, "--seed", "1", "-o", "json"}, names...)...)
+	if got.stdout != "" {
+		if err := json.Unmarshal([]byte(got.stdout), &view); err != nil {
+			t.Fatalf("%v in %s", err, got.stdout)
+		}
+	}
+	return view, got
+}
+
+func TestEnableDrillsNeedsTLS(t *testing.T) {
+	line := []string{
+		"serve", "--check", "--name", "n1", "--data-dir", t.TempDir(), "--bootstrap", "--enable-drills",
+		"--insecure", "--listen",
+	}
+	if got := inProcess(t, append(line, "127.0.0.1:1")...); got != validConfig {
+		t.Errorf("on loopback: got %+v, want success", got)
+	}
+	wantFailure(t, inProcess(t, append(line, "10.0.0.1:1")...), cli.ExitUsage, "--enable-drills requires TLS")
+	pki := newCertAuthority(t).issue("node")
+	if got := inProcess(t, append(line, "10.0.0.1:1", "--advertise", "127.0.0.1:1", "--cert", pki.cert,
+		"--key", pki.key, "--ca", pki.ca)...); got != validConfig {
+		t.Errorf("with TLS: got %+v, want success", got)
+	}
+}
+
+func TestStagingClusterRecoversFromDrills(t *testing.T) {
+	integration(t, heavy)
+	addrs, members := startStaging(t, "n1", "n2", "n3")
+	if text := command(t, "status", "--addr", addrs[0]); !strings.Contains(text.stdout, "DRILLS") ||
+		!strings.Contains(members[0].out.String(), "DRILLS: coordd drill can") {
+		t.Errorf("got %+v, want a warning that drills are enabled", text)
+	}
+	view, got := runDrills(t, addrs[0], "leader-killed", "arbiter-out", "partition-arbiter-majority", "planned")
+	if got.code != 0 || !view.OK || len(view.Drills) != 4 || view.Skipped != nil {
+		t.Errorf("got code %d and %q, want all drills to pass", got.code, got.stderr)
+	}
+	for _, s := range view.Drills {
+		checkDrill(t, s)
+	}
+	waitAllServing(t, addrs)
+	for _, m := range members {
+		m.signal(syscall.SIGTERM)
+		if got := m.wait(15 * time.Second); got != 0 {
+			t.Errorf("%v: got code %d after a SIGTERM, want 0", m.args, got)
+		}
+	}
+}
+
+func TestStagingDrillNeedsAllMembers(t *testing.T) {
+	integration(t, light)
+	addrs, members := startStaging(t, "n1", "n2")
+	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != cli.ExitUsage ||
+		!strings.Contains(got.stderr, "n3 at "+addrs[2]) || !strings.Contains(got.stderr, "--enable-drills") {
+		t.Errorf("got %+v, want code %d because n3 has drills disabled", got, cli.ExitUsage)
+	}
+	members[2].signal(syscall.SIGKILL)
+	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != cli.ExitUnavailable ||
+		!strings.Contains(got.stderr, "n3 at "+addrs[2]) {
+		t.Errorf("got %+v, want code %d because n3 is down", got, cli.ExitUnavailable)
+	}
+	for _, m := range members[:2] {
+		if text := m.out.String(); strings.Contains(text, "DRILL: ") {
+			t.Errorf("a fault was injected:\n%s", text)
+		}
+	}
+}
+
+func TestFaultsExpireWhenDrillIsKilled(t *testing.T) {
+	integration(t, light)
+	addrs, members := startStaging(t, "n1", "n2", "n3")
+	for _, name := range []string{"quorum-lost", "clock-drift"} {
+		if _, got := runDrills(t, addrs[0], name); got.code != cli.ExitUsage ||
+			!strings.Contains(got.stderr, "drill "+name+" cannot run on this cluster: ") {
+			t.Errorf("got %+v, want code %d and the reason", got, cli.ExitUsage)
+		}
+	}
+	drill := startProcess(t, soakRaceCommand(t, "drill", "run", "partition-arbiter-minority", "--cluster", addrs[0],
+		"--seed", "1"))
+	for _, m := range members {
+		m.waitOutput("DRILL: faults", 30*time.Second)
+	}
+	drill.signal(syscall.SIGKILL)
+	for _, m := range members {
+		m.waitOutput("DRILL: faults expired", 40*time.Second)
+	}
+	waitAllServing(t, addrs)
+}
+
+func TestCloudLostOnStaging(t *testing.T) {
+	integration(t, heavy)
+	at, _ := emptyTable(t)
+	var stores []string
+	for _, site := range []string{"a", "b", "c"} {
+		stores = append(stores, "--arbiter", at.url()+"&prefix="+site+"&site="+site)
+	}
+	id, port := initArbiter(t, binary(t), append(stores, quickSettings...)...), freePorts(t, 4)
+	for i, name := range []string{"a1", "a2", "b1", "b2"} {
+		startProcess(t, soakRaceCommand(t, append([]string{
+			"serve", "--name", name, "--site", name[:1], "--listen", ports.Loopback(port + i*portStep),
+			"--rebootstrap-after", testRebootstrap.String(), "--election-timeout", testElection.String(),
+			"--enable-drills", "--arbiter-id", id,
+		}, stores...)...))
+	}
+	addr := ports.Loopback(port)
+	eventually(t, changeTimeout, "four voters have drills enabled", func() bool {
+		view, ok := clusterStatus(t, addr)
+		return ok && voters(view) == 4 &&
+			strings.Contains(command(t, "status", "--addr", addr).stdout, "restart a1, a2, b1, b2")
+	})
+	view, got := runDrills(t, addr, "cloud-lost")
+	if len(view.Drills) != 1 {
+		t.Fatalf("got %+v", got)
+	}
+	checkDrill(t, view.Drills[0])
+	if s := view.Drills[0]; len(s.Rounds[0].Timeline.Faults) != 3 || len(s.Verdicts) != 5 {
+		t.Errorf("got %+v and %+v, want three lost sites and a scheduled job", s.Phases, s.Verdicts)
+	}
+	if got := command(t, "job", "list", "--addr", addr); got.code != 0 || strings.Contains(got.stdout, "drill") {
+		t.Errorf("got %+v, want no job", got)
+	}
+}
