@@ -89,6 +89,7 @@ type processTree interface {
 // also goes to keep, unless that is nil. It is safe for concurrent use.
 func (j *job) startTree(c supervisor.Command, keep *tail) (processTree, error) {
 	c.Env, c.Dir, c.Detach = slices.Concat(c.Env, j.entry.Env), j.entry.Dir, c.Detach || j.log != nil
+	c.Warnf = func(format string, args ...any) { j.warnf("run %s: %s", j.name, fmt.Sprintf(format, args...)) }
 	switch {
 	case j.spawn != nil:
 		return j.spawn(c), nil

@@ -78,7 +78,7 @@ type runOptions struct {
 	killAfter  time.Duration
 	atLeast    time.Duration // 0 releases the lease when the command exits
 	atMost     time.Duration // 0 means no limit
-	linger     time.Duration
+	linger     cli.WaitFlag
 	label      string
 	site       string
 	heldExit   int
@@ -104,8 +104,9 @@ func (o *runOptions) register(fs *pflag.FlagSet) {
 	fs.Var(&o.drainLimit, "drain", "on SIGTERM, give the command this long to finish before it gets the signal")
 	fs.DurationVar(&o.killAfter, "kill-after", 0,
 		"time from SIGTERM to SIGKILL, up to a third of the TTL (default: a quarter, at most 3s)")
-	fs.DurationVar(&o.linger, "linger", 10*time.Second,
-		"time for remaining processes to finish after the command succeeds")
+	fs.Var(&o.linger, "linger",
+		"time for processes that outlive the command (default: forever with a schedule, else 10s)")
+	fs.Lookup("linger").DefValue = "" // see defaultLinger
 	fs.StringVar(&o.label, "label", "", "`name` shown for the holder (default: the program or script, or else NAME)")
 	fs.StringVar(&o.site, "site", "", "`name` of this machine's site, shown for the holder")
 	fs.IntVar(&o.heldExit, "held-exit", cli.ExitHeld, "exit code if another client holds the lease")
@@ -191,6 +192,9 @@ func (o *runOptions) validate(name string, given func(flag string) bool) error {
 	if err := validateOwner(leases.Owner{Label: o.label, Site: o.site}); err != nil {
 		return err
 	}
+	if !given("linger") {
+		o.linger = defaultLinger(given("schedule"))
+	}
 	o.ttlSet, o.killAfterSet = given("ttl"), given("kill-after")
 	if err := o.setLimits(); err != nil {
 		return err
@@ -213,6 +217,15 @@ func (o *runOptions) validate(name string, given func(flag string) bool) error {
 	return o.dir.validate(name, given)
 }
 
+// defaultLinger lets a scheduled command leave its work in the background, as cron does.
+func defaultLinger(scheduled bool) cli.WaitFlag {
+	if scheduled {
+		return cli.WaitFlag(leases.Forever)
+	}
+
+	return cli.WaitFlag(10 * time.Second)
+}
+
 // setLimits validates the durations and derives the supervisor's limits.
 func (o *runOptions) setLimits() error {
 	if o.ttl < leases.MinCommandTTL || o.ttl > leases.MaxTTL || o.ttl%time.Millisecond != 0 {
@@ -230,14 +243,12 @@ func (o *runOptions) setLimits() error {
 	switch {
 	case o.atLeast < 0:
 		return cli.Usagef("invalid --at-least %v: want more than 0s", o.atLeast)
-	case o.linger < 0:
-		return cli.Usagef("invalid --linger %v: want 0s or more", o.linger)
 	case o.atMost < 0:
 		return cli.Usagef("invalid --at-most %v: want more than 0s", o.atMost)
 	case o.atMost > 0 && o.atLeast > o.atMost:
 		return cli.Usagef("invalid --at-least %v: it exceeds --at-most %v", o.atLeast, o.atMost)
 	}
-	o.limits.MaxRuntime, o.limits.Linger = o.atMost, o.linger
+	o.limits.MaxRuntime, o.limits.Linger = o.atMost, time.Duration(o.linger)
 	return nil
 }
 

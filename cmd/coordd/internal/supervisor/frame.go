@@ -2,7 +2,10 @@ package supervisor
 
 import (
 	"encoding/binary"
+	"errors"
 	"io"
+
+	"github.com/coordd/coordd/leases/clock"
 )
 
 // frame is one message between wrapper and supervisor. It is smaller than PIPE_BUF, so writes are
@@ -18,6 +21,7 @@ type kind int64
 const (
 	requestDeadline kind = iota // value: nanoseconds of clock.System
 	requestSignal               // value: the signal for the command's process group
+	requestArgument             // value: the length of the string that follows; see writeStart
 )
 
 // Reports from the supervisor: either a failure to start, or reportStarted and later a final
@@ -28,6 +32,8 @@ const (
 	reportLate                    // not started: the deadline is too close
 	reportExecFailed              // not started; value: the errno from exec
 	reportSetupFailed             // not started; value: the errno from setup
+	reportLingering               // value: a process that has long outlived the command
+	reportSurvivor                // value: a process that SIGKILL has not ended
 	reportSignaled                // precedes the final report; value: see Result.Signal
 	reportCutShort                // precedes the final report; see Result.CutShort
 	reportExited                  // all processes have exited; value: the command's wait status
@@ -57,4 +63,42 @@ func readFrame(r io.Reader) (frame, error) {
 		kind:  kind(binary.NativeEndian.Uint64(b[:8])),
 		value: int64(binary.NativeEndian.Uint64(b[8:])),
 	}, nil
+}
+
+// writeStart sends c's directory, path, arguments and deadline. They must not be on the supervisor's command line,
+// where a script that looks for a second copy of itself would find them.
+func writeStart(w io.Writer, c Command) error {
+	var b []byte
+	for _, arg := range append([]string{c.Dir, c.Path}, c.Args...) {
+		b = append(b, frame{requestArgument, int64(len(arg))}.encode()...)
+		b = append(b, arg...)
+	}
+	b = append(b, frame{requestDeadline, int64(c.Deadline)}.encode()...)
+
+	_, err := w.Write(b)
+	return err
+}
+
+// readStart returns the fields that writeStart has sent.
+func readStart(r io.Reader) (Command, error) {
+	var args []string
+	for {
+		f, err := readFrame(r)
+		if err != nil {
+			return Command{}, err
+		}
+
+		if f.kind == requestDeadline && len(args) >= 2 {
+			return Command{Dir: args[0], Path: args[1], Args: args[2:], Deadline: clock.Instant(f.value)}, nil
+		}
+		if f.kind != requestArgument {
+			return Command{}, errors.New("unexpected request before the start")
+		}
+
+		arg := make([]byte, f.value)
+		if _, err := io.ReadFull(r, arg); err != nil {
+			return Command{}, err
+		}
+		args = append(args, string(arg))
+	}
 }

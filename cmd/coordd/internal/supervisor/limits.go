@@ -2,6 +2,7 @@ package supervisor
 
 import (
 	"math"
+	"syscall"
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/timing"
@@ -9,8 +10,11 @@ import (
 )
 
 // cleanupGrace is the time between SIGTERM and SIGKILL for processes that outlive the command. It
-// also replaces a longer Limits.Linger after a failure or a stop signal.
+// also replaces a longer Limits.Linger after a stop signal, and in lingerAfter.
 const cleanupGrace = time.Second
+
+// lingerWarningDelay is how long processes may outlive the command before a warning names them.
+const lingerWarningDelay = 5 * time.Second
 
 // Limits determine when a command is terminated.
 type Limits struct {
@@ -40,6 +44,17 @@ func (l Limits) end(started clock.Instant) clock.Instant {
 	return started.Add(l.MaxRuntime)
 }
 
+// lingerAfter returns how long the other processes may outlive a command that has ended with status. Without a limit,
+// they are part of the work whatever its exit code, as under cron.
+func (l Limits) lingerAfter(status syscall.WaitStatus) time.Duration {
+	unlimited := l.Linger == math.MaxInt64
+	if status == 0 || unlimited && status.Exited() {
+		return l.Linger
+	}
+
+	return min(l.Linger, cleanupGrace)
+}
+
 // step is the supervisor's next action.
 type step int
 
@@ -53,7 +68,7 @@ const (
 type plan struct {
 	limits   Limits
 	deadline clock.Instant
-	end      clock.Instant // when MaxRuntime or Linger is reached
+	end      clock.Instant // when MaxRuntime is reached
 	termSent bool
 	latest   clock.Instant // latest time for SIGKILL, regardless of renewals
 }

@@ -3,6 +3,8 @@ package supervisor
 import (
 	"errors"
 	"fmt"
+	"maps"
+	"math"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -34,6 +36,9 @@ type process struct {
 	requests <-chan frame
 	child    chan os.Signal // SIGCHLD
 	reports  *os.File
+
+	lingerEnd     clock.Instant    // when the processes that outlive the command get SIGTERM
+	lingerWarning <-chan time.Time // nil while the command runs
 }
 
 // serve is the main function of the supervisor process.
@@ -45,11 +50,11 @@ func serve(args []string) int {
 	}
 	// The command dies with the thread that forked it, so that thread must stay alive.
 	runtime.LockOSThread()
-	w := &process{reports: reports, child: make(chan os.Signal, 1)}
+	w := &process{reports: reports, child: make(chan os.Signal, 1), lingerEnd: math.MaxInt64}
 	signal.Notify(w.child, unix.SIGCHLD)
 	catchSignals()
 	reserveThreads(1)
-	if err := w.start(requests, limits, args[10], args[11], args[12:]); err != nil {
+	if err := w.start(requests, limits); err != nil {
 		w.witness.stop()
 		return w.reportFailure(err)
 	}
@@ -58,9 +63,9 @@ func serve(args []string) int {
 }
 
 // parseArgs parses the descriptors of stdin, stdout, stderr, requests and reports, and installs the first three.
-// The other arguments are margin, grace, max runtime, linger, settle, directory, path and argv.
+// The other arguments are margin, grace, max runtime, linger and settle.
 func parseArgs(args []string) (requests, reports *os.File, l Limits, err error) {
-	if len(args) < 13 {
+	if len(args) < 10 {
 		return nil, nil, l, errors.New("too few arguments")
 	}
 	var files [2]*os.File
@@ -105,7 +110,7 @@ func catchSignals() {
 var errLate = errors.New("too late")
 
 // start runs the command unless the first deadline is too close.
-func (p *process) start(requests *os.File, l Limits, dir, path string, argv []string) error {
+func (p *process) start(requests *os.File, l Limits) error {
 	if err := becomeSubreaper(); err != nil {
 		return err
 	}
@@ -118,20 +123,21 @@ func (p *process) start(requests *os.File, l Limits, dir, path string, argv []st
 			return err
 		}
 	}
-	first, err := readFrame(requests)
+	c, err := readStart(requests)
 	if err != nil {
 		return errLate
 	}
-	p.plan = newPlan(l, clock.Instant(first.value))
+	p.plan = newPlan(l, c.Deadline)
 	if step, _ := p.plan.next(clock.System().Now()); step != wait {
 		return errLate
 	}
-	attr := &syscall.ProcAttr{Dir: dir, Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: commandAttr()}
-	if p.tree.command, err = p.witness.forkExec(path, argv, attr); err != nil {
-		return &exec.Error{Name: path, Err: err}
+	attr := &syscall.ProcAttr{Dir: c.Dir, Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: commandAttr()}
+	if p.tree.command, err = p.witness.forkExec(c.Path, c.Args, attr); err != nil {
+		return &exec.Error{Name: c.Path, Err: err}
 	}
 	p.plan.end = l.end(clock.System().Now())
 	p.tree.stopped = func(by syscall.Signal) { p.report(reportStopped, int64(by)) }
+	p.tree.survived = func(pid int) { p.reportProcess(reportSurvivor, pid) }
 	p.report(reportStarted, int64(p.tree.command))
 	frames := make(chan frame)
 	p.requests = frames
@@ -166,6 +172,13 @@ func (p *process) reportFailure(err error) int {
 
 func (p *process) report(k kind, value int64) { frame{k, value}.writeTo(p.reports) }
 
+// reportProcess sends a report about one of the command's processes.
+func (p *process) reportProcess(k kind, pid int) {
+	if pid != int(p.witness) {
+		p.report(k, int64(pid))
+	}
+}
+
 // watch supervises the tree until no process remains.
 func (p *process) watch() {
 	for !p.tree.reap() {
@@ -185,6 +198,9 @@ func (p *process) watch() {
 			if p.tree.status != nil && runtime.GOOS != "linux" { // orphans send no SIGCHLD here
 				wakeAt = min(wakeAt, now.Add(50*time.Millisecond))
 			}
+			if !p.cutShort {
+				wakeAt = min(wakeAt, p.lingerEnd)
+			}
 			p.alarm.set(wakeAt)
 			if !p.await() {
 				p.tree.kill()
@@ -198,17 +214,29 @@ func (p *process) watch() {
 // linger sets the time limit for processes that have outlived the command, and sends them SIGTERM once
 // it has passed.
 func (p *process) linger(now clock.Instant) {
-	limit := p.plan.limits.Linger
-	if *p.tree.status != 0 || p.stopping {
+	if p.lingerWarning == nil {
+		p.lingerWarning = time.After(lingerWarningDelay)
+	}
+
+	limit := p.plan.limits.lingerAfter(*p.tree.status)
+	if p.stopping {
 		limit = min(limit, cleanupGrace)
 	}
-	p.plan.end = min(p.plan.end, now.Add(limit))
-	if step, _ := p.plan.next(now); step != wait || p.plan.termSent {
-		p.cutShort = true
+	p.lingerEnd = min(p.lingerEnd, now.Add(limit))
+
+	step, _ := p.plan.next(now)
+	switch {
+	case p.plan.termSent, !now.Before(p.lingerEnd):
 		p.plan.markTermSent(now.Add(cleanupGrace))
-		p.tree.signal(unix.SIGTERM)
-		p.tree.signal(unix.SIGCONT)
+	case step != wait:
+		p.terminate(now)
+	default:
+		return
 	}
+
+	p.cutShort = true
+	p.tree.signal(unix.SIGTERM)
+	p.tree.signal(unix.SIGCONT)
 }
 
 // terminate sends SIGTERM because the lease is expiring or MaxRuntime was reached.
@@ -226,6 +254,10 @@ func (p *process) await() bool {
 	select {
 	case <-p.child:
 	case <-p.alarm.c:
+	case <-p.lingerWarning:
+		for _, pid := range sampleProcesses(children(os.Getpid())) {
+			p.reportProcess(reportLingering, pid)
+		}
 	case f, ok := <-p.requests:
 		if !ok {
 			return false
@@ -258,4 +290,16 @@ func (p *process) finish() {
 	}
 	p.report(reportSignaled, int64(p.witness.stop()))
 	p.report(k, int64(*p.tree.status))
+}
+
+// sampleProcesses returns a few of the given processes and their descendants, for a warning.
+func sampleProcesses(roots map[int]bool) []int {
+	const limit = 5
+
+	pids := slices.Sorted(maps.Keys(roots))
+	for i := 0; i < len(pids) && len(pids) < limit; i++ {
+		pids = slices.AppendSeq(pids, maps.Keys(children(pids[i])))
+	}
+
+	return pids[:min(len(pids), limit)]
 }

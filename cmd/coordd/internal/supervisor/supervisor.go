@@ -19,6 +19,7 @@
 package supervisor
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -72,6 +73,9 @@ type Command struct {
 	// Detach gives the command no controlling terminal, and Input in place of this process's stdin.
 	Detach bool
 	Input  string
+
+	// Warnf, if set, reports processes that keep the tree from ending. It is called on another goroutine.
+	Warnf func(format string, args ...any)
 }
 
 // forkMu is held while a supervisor's pipes are inheritable, so that no other supervisor gets them. Starts queue
@@ -108,6 +112,7 @@ type Result struct {
 // for concurrent use.
 type Tree struct {
 	limits     Limits
+	warnf      func(format string, args ...any) // may be nil
 	supervisor *exec.Cmd
 	requests   *os.File     // pipe to the supervisor
 	backstop   *clock.Timer // kills the supervisor if it fails to act in time
@@ -151,7 +156,7 @@ func Start(c Command) (*Tree, error) {
 		return nil, err
 	}
 	t := &Tree{
-		limits: c.Limits, deadline: c.Deadline, latest: math.MaxInt64, requests: requests,
+		limits: c.Limits, deadline: c.Deadline, latest: math.MaxInt64, requests: requests, warnf: c.Warnf,
 		started: make(chan frame, 1), stopped: make(chan syscall.Signal, 1), done: make(chan struct{}),
 	}
 	t.supervisor, err = startSupervisor(c, childRequests, childReports)
@@ -163,7 +168,7 @@ func Start(c Command) (*Tree, error) {
 		return nil, fmt.Errorf("start supervisor: %w", err)
 	}
 	t.backstop = clock.AfterFunc(clock.System(), c.Limits.backstop(c.Deadline), t.takeOver)
-	t.send(frame{requestDeadline, int64(c.Deadline)})
+	_ = writeStart(requests, c) // it fails only if the supervisor has exited, which monitor reports
 	go t.monitor(reports)
 	return t.awaitStart(c.Path)
 }
@@ -199,9 +204,9 @@ func startSupervisor(c Command, requests, reports *os.File) (*exec.Cmd, error) {
 		args = append(args, strconv.Itoa(fd))
 	}
 	args = append(args, c.Limits.Margin.String(), c.Limits.Grace.String(), c.Limits.MaxRuntime.String(),
-		c.Limits.Linger.String(), c.Limits.Settle.String(), c.Dir, c.Path)
+		c.Limits.Linger.String(), c.Limits.Settle.String())
 	cmd := &exec.Cmd{
-		Path: self, Args: append(args, c.Args...), Env: c.Env,
+		Path: self, Args: args, Env: c.Env,
 		Stdin: os.Stdin, Stdout: os.Stdout, Stderr: os.Stderr,
 		// A separate group protects it from signals sent to the wrapper's group.
 		SysProcAttr: &syscall.SysProcAttr{Setpgid: !c.Detach, Setsid: c.Detach},
@@ -328,7 +333,7 @@ func (t *Tree) monitor(reports *os.File) {
 		spared.trees--
 		close(t.done)
 	}()
-	var orphans tree
+	orphans := tree{survived: t.warnSurvivor}
 	final := t.read(reports, &orphans)
 	spared.mu.Lock()
 	t.supervisor.Wait() // it is brief, because only its exit closes the pipe
@@ -368,6 +373,10 @@ func (t *Tree) read(reports *os.File, orphans *tree) (final bool) {
 		case reportLate, reportExecFailed, reportSetupFailed:
 			t.started <- f
 			final = true
+		case reportLingering:
+			t.warnAbout(int(f.value), "the command has exited; waiting for %s, which it has started")
+		case reportSurvivor:
+			t.warnSurvivor(int(f.value))
 		case reportSignaled:
 			t.result.Signal = syscall.Signal(f.value)
 		case reportCutShort:
@@ -378,4 +387,30 @@ func (t *Tree) read(reports *os.File, orphans *tree) (final bool) {
 			final = true
 		}
 	}
+}
+
+func (t *Tree) warnSurvivor(pid int) {
+	if errors.Is(unix.Kill(pid, 0), unix.EPERM) {
+		t.warnAbout(
+			pid,
+			"cannot stop %s, which belongs to another user and may outlive the lease: kill it as that user",
+		)
+		return
+	}
+
+	t.warnAbout(pid, "%s is still running after SIGKILL, and may outlive the lease")
+}
+
+// warnAbout leaves out the arguments of the process, which may have secrets.
+func (t *Tree) warnAbout(pid int, format string) {
+	if t.warnf == nil {
+		return
+	}
+
+	process := fmt.Sprintf("process %d", pid)
+	if name, err := os.ReadFile(fmt.Sprintf("/proc/%d/comm", pid)); err == nil {
+		process += fmt.Sprintf(" (%q)", bytes.TrimSpace(name))
+	}
+
+	t.warnf(format, process)
 }

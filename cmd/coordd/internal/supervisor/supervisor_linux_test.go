@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"math"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -73,6 +74,7 @@ const (
 	renewVar      = "SUPERVISOR_TEST_RENEW"    // "no" to renew only once
 	maxRuntimeVar = "SUPERVISOR_TEST_AT_MOST"  // how long the command may run
 	settleVar     = "SUPERVISOR_TEST_SETTLE"   // Limits.Settle, if set
+	lingerVar     = "SUPERVISOR_TEST_LINGER"   // if set, Limits.Linger has no limit
 	deadlineVar   = "SUPERVISOR_TEST_DEADLINE" // file that receives the latest deadline
 )
 
@@ -95,6 +97,9 @@ func runWrapper(argv []string) int {
 		return codeFailed
 	}
 	limits := limits
+	if os.Getenv(lingerVar) != "" {
+		limits.Linger = math.MaxInt64
+	}
 	limits.Settle, _ = time.ParseDuration(cmp.Or(os.Getenv(settleVar), "1ns"))
 	if limits.MaxRuntime, err = time.ParseDuration(os.Getenv(maxRuntimeVar)); err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -102,6 +107,7 @@ func runWrapper(argv []string) int {
 	}
 	t, err := Start(Command{
 		Path: argv[0], Args: argv, Env: os.Environ(), Limits: limits, Deadline: clock.System().Now().Add(first),
+		Warnf: func(format string, args ...any) { fmt.Printf(format+"\n", args...) },
 	})
 	switch {
 	case errors.Is(err, ErrTooLate):
@@ -448,6 +454,66 @@ func TestLeftoverProcessesGetTermThenKill(t *testing.T) {
 		t.Errorf("process ignoring TERM was killed after %v, want at least %v", took, cleanupGrace)
 	}
 	x.waitGone()
+}
+
+func TestBackgroundWorkIsPartOfTheRun(t *testing.T) {
+	t.Parallel()
+
+	for name, tc := range map[string]struct {
+		script, limit, line string
+		code                int
+	}{
+		"after a success":      {"(sleep 1.5; echo done) &", "0s", "done", 0},
+		"after a failure":      {"(sleep 1.5; echo done) & exit 3", "0s", "done", 3},
+		"until the time limit": {"sleep 100 &", "8s", `("sleep"), which it has started`, codeTimedOut},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			x := wrap(t, []string{lingerVar + "=forever", maxRuntimeVar + "=" + tc.limit}, "sh", "-c", tc.script)
+			if got := x.line(); !strings.HasSuffix(got, tc.line) {
+				t.Errorf("got %q, want it to end with %q", got, tc.line)
+			}
+			if got := x.code(); got != tc.code {
+				t.Errorf("got code %d, want %d", got, tc.code)
+			}
+
+			x.waitGone()
+		})
+	}
+}
+
+func TestArgumentsAreNotOnTheSupervisorsCommandLine(t *testing.T) {
+	t.Parallel()
+
+	const script = `echo "$# ${#2} $(grep -c nightly-sync /proc/$PPID/cmdline)"`
+	long := strings.Repeat("x", 100_000) // more than a pipe holds
+	x := wrap(t, nil, "sh", "-c", script, "nightly-sync", "", long)
+
+	if got, want := x.line(), "2 100000 0"; got != want {
+		t.Errorf("arguments, length of the last, and matches: got %q, want %q", got, want)
+	}
+}
+
+func TestWarningNamesProcessThatMayNotBeSignaled(t *testing.T) {
+	t.Parallel()
+
+	// Without CAP_KILL, root may not signal the processes of other users. The outer wrapper only starts setpriv.
+	withoutKill := []string{"--bounding-set", "-kill", "--inh-caps", "-kill"}
+	setpriv, _ := exec.LookPath("setpriv")
+	if err := exec.Command(setpriv, append(withoutKill, "--reuid", "4322", "true")...).Run(); err != nil {
+		t.Skipf("needs root and setpriv: %v", err)
+	}
+
+	x := wrap(t, nil, slices.Concat(
+		[]string{"env", maxRuntimeVar + "=2s", setpriv}, withoutKill,
+		[]string{self(t), "wrap", setpriv, "--reuid", "4322", "sh", "-c", "echo $$; exec sleep 30"},
+	)...)
+
+	want := fmt.Sprintf(`cannot stop process %s ("sleep")`, x.line())
+	if got := x.line(); !strings.HasPrefix(got, want) {
+		t.Errorf("got %q, want it to start with %q", got, want)
+	}
 }
 
 func TestCommandIsKilledWithoutFileDescriptors(t *testing.T) {

@@ -20,10 +20,14 @@ import (
 
 // tree is the command and all its descendants, as seen by their subreaper.
 type tree struct {
-	command int                  // PID and process group ID; 0 if not started
-	status  *syscall.WaitStatus  // nil while the command runs
-	stopped func(syscall.Signal) // if not nil, called when the command has been stopped
+	command  int                  // PID and process group ID; 0 if not started
+	status   *syscall.WaitStatus  // nil while the command runs
+	stopped  func(syscall.Signal) // if not nil, called when the command has been stopped
+	survived func(pid int)        // if not nil, called for processes that kill has not ended after survivorDelay
 }
+
+// survivorDelay is how long a killed process may take to exit before it is reported.
+const survivorDelay = 2 * time.Second
 
 // orphanList lists the children of the main thread, which adopts all orphans. It stays open, so that kill finds them
 // without a free file descriptor.
@@ -94,14 +98,36 @@ func (t *tree) signalChildren(pids map[int]bool, sig syscall.Signal) {
 // kill sends SIGKILL until no process in the tree remains. In a wrapper, that includes the orphans of any other
 // dead supervisor.
 func (t *tree) kill() {
+	began := time.Now()
+	interval := time.Millisecond
+	reported := false
+
 	for before := map[int]bool{}; ; {
 		pids, none := t.killOnce()
 		if none {
 			return
-		} else if maps.Equal(pids, before) {
-			time.Sleep(time.Millisecond) // still exiting, or in uninterruptible sleep
+		}
+
+		if !reported && time.Since(began) > survivorDelay {
+			reported = true
+			interval = 100 * time.Millisecond
+			t.reportSurvivors(pids)
+		}
+
+		if maps.Equal(pids, before) {
+			time.Sleep(interval) // still exiting, in uninterruptible sleep, or owned by another user
 		}
 		before = pids
+	}
+}
+
+func (t *tree) reportSurvivors(pids map[int]bool) {
+	if t.survived == nil {
+		return
+	}
+
+	for _, pid := range sampleProcesses(pids) {
+		t.survived(pid)
 	}
 }
 

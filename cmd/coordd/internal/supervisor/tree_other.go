@@ -12,9 +12,10 @@ import (
 
 // tree is the command's process group. Processes that leave it cannot be found on this platform.
 type tree struct {
-	command int                  // PID and process group ID; 0 if not started
-	status  *syscall.WaitStatus  // nil while the command runs
-	stopped func(syscall.Signal) // if not nil, called when the command has been stopped
+	command  int                  // PID and process group ID; 0 if not started
+	status   *syscall.WaitStatus  // nil while the command runs
+	stopped  func(syscall.Signal) // if not nil, called when the command has been stopped
+	survived func(pid int)        // never called on this platform
 }
 
 func becomeSubreaper() error { return nil }
@@ -73,9 +74,9 @@ func (t *tree) kill() {
 }
 
 // witness needs Linux. On this platform, only signals to the wrapper are noticed.
-type witness struct{}
+type witness int
 
-func startWitness() (witness, error) { return witness{}, nil }
+func startWitness() (witness, error) { return 0, nil }
 
 func (witness) forkExec(path string, argv []string, attr *syscall.ProcAttr) (int, error) {
 	return syscall.ForkExec(path, argv, attr)
