@@ -2,6 +2,8 @@
 
     coordd.Client().run("billing", lambda run: bill(run.key, run.token), schedule="0 2 * * *")
 
+That handles the time that is due, and returns. It does not wait for the next one.
+
 Durations are in seconds. Warnings go to the logger "coordd".
 """
 

@@ -110,6 +110,8 @@ class Client:
         at this call becomes the key, as with coordd run --schedule. ttl and wait are as for lease.
         wait covers every transient failure before the work starts.
 
+        This handles one time and returns. Something else, such as cron, must call it at each time.
+
         Until a new schedule reaches its first time, this takes no lease and returns a skipped run
         with the outcome "missed". See docs/reference/schedules.md. A time that an operator has
         "canceled", or "skipped" with a pause, is returned likewise. Passed as key, it raises RetryRefused.

@@ -27,7 +27,8 @@ func newList() *cobra.Command {
 		Use:   "list [PREFIX]",
 		Short: "List jobs",
 		Long: `Lists jobs with their state, schedulers by site, last outcome and next time. A state in
-capitals needs attention, and a line below the table says why.`,
+capitals needs attention, and a line below the table says why. A site is "up" if a
+scheduler runs there, and "external" if something else, such as cron, starts each run.`,
 		Example: `  coordd job list
   coordd job list billing/ --check`,
 		Args: cobra.MaximumNArgs(1),
@@ -140,10 +141,14 @@ func (j jobView) WriteText(w io.Writer) {
 }
 
 func siteState(s runs.Site) string {
-	if s.Live {
+	switch {
+	case !s.Live:
+		return "LOST"
+	case len(s.Schedulers) == 0: // it has called for the last time, but no known process waits for the next
+		return "external"
+	default:
 		return "up"
 	}
-	return "LOST"
 }
 
 func join[T any](items []T, text func(T) string) string {

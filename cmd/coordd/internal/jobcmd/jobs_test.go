@@ -1,9 +1,11 @@
 package jobcmd
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
 
@@ -24,5 +26,18 @@ func TestShowQuotesAFailuresOutput(t *testing.T) {
 	viewJob(runs.JobDetails{LastFailure: f}, runs.Pause{}).WriteText(&got)
 	if want := "\n  | state  ok\n  | \"\\x1b[2J\"\n"; !strings.HasSuffix(got.String(), want) {
 		t.Errorf("got %q, want it to end with %q", &got, want)
+	}
+}
+
+func TestOnlyASiteWithASchedulerIsUp(t *testing.T) {
+	j := runs.Job{Sites: []runs.Site{
+		{Name: "a", Live: true, Schedulers: []leases.Owner{{Site: "a"}}},
+		{Name: "b", Live: true},
+		{Name: "c"},
+	}}
+
+	got := jobsView{}.row(viewJob(runs.JobDetails{Job: j}, runs.Pause{}))
+	if want := "a up, b external, c LOST"; !slices.Contains(got, want) {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }

@@ -387,7 +387,8 @@ const paused = p => `paused since ${dateTime(p.since_unix_ms)}` +
   (p.until_unix_ms > 0 ? ` until ${dateTime(p.until_unix_ms)}` : "") +
   `: ${p.reason}${p.manual ? "" : "; see coordd job resume --help"}`;
 const stateBadge = s => el(`span.badge.${s.tone}`, s.name);
-const siteBadge = s => el(`span.badge.${s.live ? "good" : "bad"}`, s.name || "unnamed site", !s.live && " lost");
+const siteBadge = s => el(`span.badge.${s.live ? "good" : "bad"}`, s.name || "unnamed site",
+  s.live ? s.schedulers.length === 0 && " external" : " lost");
 const jobLink = name => keyed(name, Object.assign(el("a", name), { href: `#job=${encodeURIComponent(name).replaceAll("%2F", "/")}` }));
 const jobSchedule = j => j.schedule ? el("small", el("code", j.schedule), !/^(CRON_)?TZ=/.test(j.schedule) && " UTC") : el("small", "no schedule");
 
