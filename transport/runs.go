@@ -48,6 +48,7 @@ func (c runBackend) Start(ctx context.Context, h runs.Holder, o runs.StartOption
 	req := &coorddv1.StartRunRequest{
 		Lease: h.Name, Key: h.Key, Token: uint64(h.Token), Proof: h.Proof.String(),
 		MaxAttempts: o.MaxAttempts, Trigger: o.Trigger,
+		MaxFailures: o.MaxFailures, AfterFailure: uint64(o.AfterFailure),
 	}
 	var resp *coorddv1.StartRunResponse
 	err := c.write(ctx, isFinalForRun, func(ctx context.Context, api coorddv1.RunsClient) (err error) {
@@ -64,7 +65,7 @@ func (c runBackend) Finish(
 	req := &coorddv1.FinishRunRequest{
 		Lease: h.Name, Key: h.Key, Token: uint64(h.Token), Proof: h.Proof.String(),
 		Attempt: attempt, Failed: result.Failed, ExitCode: uint32(result.ExitCode), Pause: result.Pause,
-		Interrupted: result.Interrupted, Reason: strings.ToValidUTF8(result.Reason, "?"),
+		Interrupted: result.Interrupted, Abandoned: result.Abandoned, Reason: strings.ToValidUTF8(result.Reason, "?"),
 		Output: strings.ToValidUTF8(result.Output[max(len(result.Output)-runs.MaxOutput, 0):], "?"),
 	}
 	err = c.write(ctx, isFinalForRun, func(ctx context.Context, api coorddv1.RunsClient) error {

@@ -147,6 +147,13 @@ groups:
           summary: Job {{ $labels.lease }} has used all attempts at a run.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddjobgaveup
 
+      - alert: CoorddJobIncomplete
+        expr: max by (coordd_cluster, lease) (coordd_job_incomplete and ignoring (lease) coordd_jobs_current == 1) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Job {{ $labels.lease }} has missed or given up a time in the last 24 hours.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddjobincomplete
+
       - alert: CoorddJobFailing
         expr: |
           max by (coordd_cluster, lease) (

@@ -17,6 +17,8 @@ const (
 	MaxSkew = time.Minute
 	// MinRetention is the lowest retention that a member accepts.
 	MinRetention = time.Hour
+	// IncompleteFor is how long a job needs attention after a time was missed or given up.
+	IncompleteFor = 24 * time.Hour
 )
 
 // Job summarizes the runs of one lease. A job exists from its first run or schedule until it is removed.
@@ -32,6 +34,9 @@ type Job struct {
 	// Overdue is set if a scheduled time is late (see Schedule.LatestLate), and neither it nor a later one
 	// is running or has a final outcome. It is not set during a manual pause.
 	Overdue bool `json:"overdue"`
+	// Incomplete is the latest scheduled time that a scheduler has reported as missed or given up. It is zero again
+	// after IncompleteFor, or once that time is completed, canceled or cleared. Later times do not affect it.
+	Incomplete time.Time `json:"incomplete,omitzero"`
 	// Recent has the latest runs and missed times, with the latest first. It comes from a cache, so
 	// use Backend.List with a key to find out whether that has run.
 	Recent []Run  `json:"recent"`

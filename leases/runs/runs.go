@@ -63,7 +63,7 @@ type Outcome string
 // Outcomes.
 const (
 	Started     Outcome = "started"     // it has reported no result, and may still be running
-	Interrupted Outcome = "interrupted" // it lost its lease without a result; the work may have been done
+	Interrupted Outcome = "interrupted" // it was stopped, or lost its lease; the work may have been done
 	Failed      Outcome = "failed"
 	Completed   Outcome = "completed"
 	Cleared     Outcome = "cleared"  // an operator has allowed the key to run again
@@ -83,7 +83,11 @@ type Result struct {
 	// start from the state that this one left.
 	Pause string
 	// Interrupted says that the work was stopped. Only Reason and Output are stored, and the attempt has no result.
+	// With Failed, the work itself was the cause, as in a crash or at its time limit. The outcome is then
+	// Interrupted, but counts as a failure.
 	Interrupted bool
+	// Abandoned, which needs Failed, says that the work never began. The attempt counts towards no limit.
+	Abandoned bool
 	// Reason and Output explain a failure or an interruption to anyone who may read the job. The first MaxReason and
 	// the last MaxOutput bytes are kept.
 	Reason, Output string
@@ -93,6 +97,12 @@ type Result struct {
 type StartOptions struct {
 	MaxAttempts uint32 // for the key, at all sites; 0 means no limit
 	Trigger     string // the ID of the job's first Trigger, if the start is for that
+	// MaxFailures limits the attempts that count as failures; 0 means no limit. With a limit, a key that any caller
+	// has given up does not start, and a retry after a failure needs AfterFailure.
+	MaxFailures uint32
+	// AfterFailure is the token of the failed attempt to retry. A caller that was waiting for the lease thus learns
+	// of a new failure, and can delay its retry.
+	AfterFailure tokens.Token
 }
 
 // Run is the latest attempt for a key. Its times are from the members' clocks. A missed run has only
@@ -109,8 +119,17 @@ type Run struct {
 	ExitCode   uint8        `json:"exit_code,omitempty"`
 	// Dropped is set for a missed time that a recent change of the schedule left out.
 	Dropped bool   `json:"dropped,omitempty"`
-	Last    bool   `json:"last,omitempty"`    // the attempt has reached StartOptions.MaxAttempts
+	Last    bool   `json:"last,omitempty"`    // the attempt has reached a limit of StartOptions
 	Trigger string `json:"trigger,omitempty"` // the ID of the latest Trigger that started the key
+
+	Failures    uint32 `json:"failures,omitempty"`     // how many of the attempts count as failures
+	MaxFailures uint32 `json:"max_failures,omitempty"` // from StartOptions, until the attempt has a result
+	Abandoned   bool   `json:"abandoned,omitempty"`    // it failed before its work began
+}
+
+// CountsAsFailure reports whether the attempt's own work ended it: that failed, crashed or reached its time limit.
+func (r Run) CountsAsFailure() bool {
+	return r.Outcome == Failed && !r.Abandoned || r.Outcome == Interrupted && !r.FinishedAt.IsZero()
 }
 
 // GaveUp reports whether the key has used all of its attempts without success.
@@ -235,6 +254,6 @@ type Backend interface {
 	// changes, the job may have a new Trigger, which SetSchedule returns.
 	Heartbeat(ctx context.Context, h Heartbeat) (map[string]uint32, error)
 	// ClaimFailure reports whether this is the first claim for a failure, so that only one site sends a
-	// notification. It is idempotent.
+	// notification. A scheduled time also becomes Job.Incomplete. It is idempotent.
 	ClaimFailure(ctx context.Context, c Claim) (bool, error)
 }

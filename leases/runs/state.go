@@ -58,6 +58,7 @@ const (
 	StateGaveUp      State = "gave up"
 	StateOverdue     State = "overdue"
 	StateFailing     State = "failing"
+	StateIncomplete  State = "incomplete"
 	StateSiteLost    State = "site lost"
 	StateOK          State = "ok"
 )
@@ -75,6 +76,8 @@ func (j Job) State() State {
 		return StateOverdue
 	case j.Failing():
 		return StateFailing
+	case !j.Incomplete.IsZero():
+		return StateIncomplete
 	case len(j.LostSites()) > 0:
 		return StateSiteLost
 	}
@@ -97,6 +100,8 @@ func (j Job) Problems() (all []string) {
 		all = append(all, "is overdue")
 	case j.Failing():
 		all = append(all, "has not completed "+r.Key)
+	case !j.Incomplete.IsZero():
+		all = append(all, "has not completed "+ScheduledKey(j.Incomplete))
 	}
 	if lost := j.LostSites(); len(lost) > 0 {
 		all = append(all, "has lost its scheduler at "+strings.Join(lost, " and "))

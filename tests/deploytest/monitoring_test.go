@@ -79,6 +79,7 @@ var healthyMember = series{
 	jobLostSites:                        "0x200",
 	jobNoScheduler:                      "0x200",
 	jobGaveUp:                           "0x200",
+	jobIncomplete:                       "0x200",
 	jobRunning:                          "0x200",
 	jobSuccess:                          "0x200",
 	`coordd_job_overdue{lease="other"}`: "0x200",
@@ -95,6 +96,7 @@ const (
 
 	jobLostSites   = `coordd_job_lost_sites{lease="billing"}`
 	jobNoScheduler = `coordd_job_no_scheduler{lease="billing"}`
+	jobIncomplete  = `coordd_job_incomplete{lease="billing"}`
 	jobGaveUp      = `coordd_job_gave_up{lease="billing"}`
 )
 
@@ -178,6 +180,7 @@ func TestAlerts(t *testing.T) {
 		{name: "heartbeats resume", both: series{jobsCurrent: "1x14 0x4 1", jobNoScheduler: "0x19 1"}},
 		{fire: "JobGaveUp", both: series{jobGaveUp: "0x19 1"}},
 		{name: "scheduler returns", both: series{jobNoScheduler: "1x19 0"}},
+		{fire: "JobIncomplete", both: series{jobIncomplete: "0x4 1x200"}},
 		{fire: "JobFailing", both: series{jobFailing: "0x4 1x200"}},
 		{name: "retry is pending", both: series{jobFailing: "0x14 1x200"}},
 		{fire: "JobRunningLong", at: "63m", both: series{jobRunning: "0+60x200"}},

@@ -363,6 +363,8 @@ const (
 
 	EditWaits       // a new schedule runs no time from before its scheduler started
 	EditKeepsPeriod // a new schedule leaves out a time whose period has had a run
+	RetryWaits      // a scheduler retries only a failure that it has seen, so that every site waits
+	IncompleteStays // a missed time needs attention although a later one completes
 
 	// Saved directories.
 

@@ -42,7 +42,10 @@ func (s *runService) StartRun(ctx context.Context, r *coorddv1.StartRunRequest) 
 	resp := &coorddv1.StartRunResponse{}
 	return respond(resp,
 		s.asHolder(ctx, r.Lease, r.Key, r.Token, r.Proof, func(ctx context.Context, h runs.Holder) error {
-			options := runs.StartOptions{MaxAttempts: r.MaxAttempts, Trigger: r.Trigger}
+			options := runs.StartOptions{
+				MaxAttempts: r.MaxAttempts, Trigger: r.Trigger,
+				MaxFailures: r.MaxFailures, AfterFailure: tokens.Token(r.AfterFailure),
+			}
 			run, started, err := s.backend.Start(ctx, h, options)
 			resp.Run, resp.Started = wire.ToRun(run), started
 			return err
@@ -58,7 +61,7 @@ func (s *runService) FinishRun(ctx context.Context, r *coorddv1.FinishRunRequest
 			}
 			result := runs.Result{
 				Failed: r.Failed, ExitCode: uint8(r.ExitCode), Pause: r.Pause,
-				Interrupted: r.Interrupted, Reason: r.Reason, Output: r.Output,
+				Interrupted: r.Interrupted, Abandoned: r.Abandoned, Reason: r.Reason, Output: r.Output,
 			}
 			run, err := s.backend.Finish(ctx, h, r.Attempt, result)
 			resp.Run = wire.ToRun(run)

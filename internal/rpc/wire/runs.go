@@ -23,6 +23,7 @@ func ToRun(r runs.Run) *coorddv1.Run {
 		Previous:        coorddv1.RunOutcome(slices.Index(outcomes, r.Previous)),
 		StartedAtUnixMs: ToUnixMillis(r.StartedAt), FinishedAtUnixMs: ToUnixMillis(r.FinishedAt),
 		Dropped: r.Dropped, Last: r.Last, Trigger: r.Trigger,
+		Failures: r.Failures, MaxFailures: r.MaxFailures, Abandoned: r.Abandoned,
 	}
 }
 
@@ -37,6 +38,7 @@ func FromRun(r *coorddv1.Run) runs.Run {
 	return runs.Run{
 		Key: r.GetKey(), Token: tokens.Token(r.GetToken()), Owner: fromOwner(r.GetOwner()), Attempt: r.GetAttempt(),
 		ExitCode: uint8(r.GetExitCode()), Dropped: r.GetDropped(), Last: r.GetLast(), Trigger: r.GetTrigger(),
+		Failures: r.GetFailures(), MaxFailures: r.GetMaxFailures(), Abandoned: r.GetAbandoned(),
 		Outcome: outcome(r.GetOutcome()), Previous: outcome(r.GetPrevious()),
 		StartedAt:  UTC(r.GetStartedAtUnixMs()),
 		FinishedAt: UTC(r.GetFinishedAtUnixMs()),
@@ -51,6 +53,7 @@ func ToJob(j runs.Job) *coorddv1.Job {
 		SinceUnixMs: ToUnixMillis(j.Since), NextDueUnixMs: ToUnixMillis(j.NextDue),
 		LastSuccessUnixMs: ToUnixMillis(j.LastSuccess),
 		DueAtChangeUnixMs: ToUnixMillis(j.DueAtChange),
+		IncompleteUnixMs:  ToUnixMillis(j.Incomplete),
 	}
 }
 
@@ -60,7 +63,7 @@ func FromJob(j *coorddv1.Job) runs.Job {
 		Since: UTC(j.GetSinceUnixMs()), NextDue: UTC(j.GetNextDueUnixMs()),
 		LastSuccess: UTC(j.GetLastSuccessUnixMs()), Recent: []runs.Run{},
 		DueAtChange: UTC(j.GetDueAtChangeUnixMs()), Warnings: j.GetWarnings(),
-		Sites: Map(j.GetSites(), fromJobSite),
+		Sites: Map(j.GetSites(), fromJobSite), Incomplete: UTC(j.GetIncompleteUnixMs()),
 	}
 	for _, r := range j.GetRecent() {
 		job.Recent = append(job.Recent, FromRun(r))

@@ -49,12 +49,17 @@ type record struct {
 	Expires  int64        `json:"x,omitempty"` // set by the writer, so that a member with a shorter retention keeps it
 	Last     bool         `json:"l,omitempty"`
 	Trigger  string       `json:"q,omitempty"`
+
+	Failures    uint32 `json:"nf,omitempty"`
+	MaxFailures uint32 `json:"mf,omitempty"`
+	Abandoned   bool   `json:"a,omitempty"`
 }
 
 func recordOf(r runs.Run) record {
 	return record{
 		Key: r.Key, Outcome: r.Outcome, Token: uint64(r.Token), Owner: r.Owner, Attempt: r.Attempt,
 		Previous: r.Previous, Last: r.Last, Trigger: r.Trigger,
+		Failures: r.Failures, MaxFailures: r.MaxFailures, Abandoned: r.Abandoned,
 		Started: r.StartedAt.UnixMilli(), Finished: toMillis(r.FinishedAt), ExitCode: r.ExitCode,
 	}
 }
@@ -63,6 +68,7 @@ func (r record) run() runs.Run {
 	return runs.Run{
 		Key: r.Key, Outcome: r.Outcome, Token: tokens.Token(r.Token), Owner: r.Owner, Attempt: r.Attempt,
 		Previous: r.Previous, Last: r.Last, Trigger: r.Trigger,
+		Failures: r.Failures, MaxFailures: r.MaxFailures, Abandoned: r.Abandoned,
 		StartedAt: toTime(r.Started), FinishedAt: toTime(r.Finished), ExitCode: r.ExitCode,
 	}
 }
@@ -174,4 +180,4 @@ func (s *Store) save(ctx context.Context, b bucket, r runs.Run) error {
 
 // finishBytes is the most that a result adds to a record. A start reserves it, so that there is always
 // room to record the completion.
-const finishBytes = len(`,"f":1234567890123,"e":255,"l":true`) + len(runs.Completed) - len(runs.Started)
+const finishBytes = len(`,"f":1234567890123,"e":255,"l":true,"a":true`) + len(runs.Interrupted) - len(runs.Started)

@@ -12,7 +12,7 @@ import (
 // a format" in CONTRIBUTING.md. An older member drops unknown fields when it writes.
 func TestEncodingIsFixed(t *testing.T) {
 	owner := leases.Owner{Label: "l", Site: "s", Host: "h", PID: 1}
-	records := []record{{"key", runs.Completed, 2, owner, 3, runs.Failed, 4, 5, 6, 7, true, "id"}}
+	records := []record{{"key", runs.Completed, 2, owner, 3, runs.Failed, 4, 5, 6, 7, true, "id", 8, 9, true}}
 	state := jobState{
 		schedules{[]scheduleVersion{{"@daily", 1, 2}}, 3, 4, 5, "@hourly", []int64{6}},
 		"why", 7,
@@ -25,7 +25,7 @@ func TestEncodingIsFixed(t *testing.T) {
 	golden.Encodings(t, "runs-level1",
 		encode(bucket{r, "job", records}), encode(job{r, state, 1, []int{2}, 3, triggers, []claim{{"key", 1, "id"}}}),
 		encode(resumption{r, 1, Recovery{}}),
-		encode(jobShard{register: r, Jobs: map[string]*summary{"job": {state, records, 1, 2, 3}}}),
+		encode(jobShard{register: r, Jobs: map[string]*summary{"job": {state, records, 1, 2, 3, 4, 5}}}),
 		encode(schedulerList{r, map[string]heartbeat{"id": {owner, []byte{1}, 2}}}),
 		encode(triggerCounts{register: r, Counts: [buckets]uint32{1}}),
 		encode(lastFailure{r, runs.Failure{Run: records[0].run(), Reason: "why", Output: "text"}}))

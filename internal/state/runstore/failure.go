@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -76,5 +77,12 @@ func (s *Store) ClaimFailure(ctx context.Context, c runs.Claim) (won bool, _ err
 			j.Claims = head(slices.Insert(j.Claims, 0, added), maxClaims)
 		}
 	})
-	return err == nil && slices.Contains(j.Claims, added), err
+	if err != nil || !slices.Contains(j.Claims, added) {
+		return false, err
+	}
+
+	if at := runs.ScheduledTime(c.Key); !at.IsZero() && s.cfg.Rules.On(rules.IncompleteStays) {
+		_ = s.updateList(ctx, listChange{lease: c.Name, incomplete: at, ifListed: true})
+	}
+	return true, nil
 }

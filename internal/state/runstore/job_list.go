@@ -147,6 +147,8 @@ type listChange struct {
 	ifListed bool // do not add the job
 	remove   bool
 
+	incomplete time.Time // a scheduled time that was missed or given up
+
 	quota  *leases.Quota
 	result chan error
 }
@@ -168,6 +170,9 @@ func (shard *jobShard) apply(c listChange) error {
 	}
 	if c.run.Outcome != "" {
 		e.add(c.run)
+	}
+	if !c.incomplete.IsZero() {
+		e.addIncomplete(c.incomplete, shard.now)
 	}
 	if !listed && c.quota.Partial() {
 		limit := c.quota.Use(leases.QuotaJobs, 0, maxShardJobs).Limit

@@ -27,6 +27,7 @@ var (
 	paused      = jobDesc("paused", "1 if a fault has paused the job until an operator resumes it.")
 	running     = jobDesc("running_seconds", "How long the job's current attempt has run, or 0.")
 	gaveUp      = jobDesc("gave_up", "1 if the job is failing, and has used all attempts for that key.")
+	incomplete  = jobDesc("incomplete", "1 if a scheduled time was missed or given up in the last 24 hours.")
 	noScheduler = jobDesc("no_scheduler", "1 if the job has a schedule, but no site schedules it.")
 	lostSites   = jobDesc("lost_sites", "How many sites have stopped scheduling the job while another continues.")
 	siteUp      = prometheus.NewDesc("coordd_job_site_up",
@@ -54,6 +55,7 @@ func (s *Store) Collector() *Collector { return &Collector{store: s} }
 func (c *Collector) Describe(to chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
 		lastSuccess, lastMissed, overdue, failing, paused, running, gaveUp, noScheduler, lostSites, siteUp, listed,
+		incomplete,
 	} {
 		to <- d
 	}
@@ -101,6 +103,7 @@ func (c *Collector) Collect(to chan<- prometheus.Metric) {
 		gauge(failing, is[j.Failing()], j.Lease)
 		gauge(paused, is[j.Pause.Reason != "" && !j.Pause.Manual], j.Lease)
 		gauge(gaveUp, is[j.Failure().GaveUp()], j.Lease)
+		gauge(incomplete, is[!j.Incomplete.IsZero()], j.Lease)
 		gauge(noScheduler, is[j.NoScheduler()], j.Lease)
 		gauge(lostSites, float64(len(j.LostSites())), j.Lease)
 		for _, site := range j.Sites {

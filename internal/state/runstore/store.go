@@ -180,12 +180,14 @@ func (s *Store) tryStart(
 		return old, c.job, err
 	}
 	next := s.nextAttempt(old, h, by, o)
-	if next.Last && next.Attempt > o.MaxAttempts && next.Previous != "" && next.Trigger == old.Trigger {
+	if exhausted(old, o) {
 		if old.Last {
 			return old, c.job, nil
 		}
 		next = old // it was started with a higher limit
 		next.Last = true
+	} else if unseenFailure(old, o) && s.cfg.Rules.On(rules.RetryWaits) {
+		return old, c.job, nil
 	}
 	if !c.job.exists() { // a first schedule must know that the job has run
 		if err := s.saveJob(ctx, &c.job); err != nil {
@@ -212,26 +214,6 @@ func (s *Store) excluded(j job, key string, old runs.Run, trigger string) runs.R
 		return j.skipped(key) // a time in a manual pause does not start later either (O7)
 	}
 	return runs.Run{}
-}
-
-// nextAttempt returns the attempt that follows the record old.
-func (s *Store) nextAttempt(old runs.Run, h runs.Holder, by leases.Owner, o runs.StartOptions) runs.Run {
-	next := runs.Run{
-		Key: h.Key, Outcome: runs.Started, Token: h.Token, Owner: shorten(by), Attempt: old.Attempt + 1,
-		StartedAt: s.now(), Trigger: cmp.Or(o.Trigger, old.Trigger),
-	}
-	switch old.Outcome {
-	case runs.Failed:
-		next.Previous = runs.Failed
-	case runs.Started, runs.Canceled:
-		next.Previous = runs.Interrupted
-	}
-	// With the same token, a delayed result could match the new attempt (O6).
-	if (next.Previous == "" || next.Trigger != old.Trigger) && old.Token != h.Token {
-		next.Attempt = 1
-	}
-	next.Last = o.MaxAttempts > 0 && next.Attempt >= o.MaxAttempts
-	return next
 }
 
 // admit returns why a key with the record old may not start, or nil.
@@ -266,6 +248,8 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 		return r, leases.Invalidf("attempt", 0, "the number that the start returned")
 	case result.ExitCode != 0 && !result.Failed:
 		return r, leases.Invalidf("exit_code", result.ExitCode, "0, unless the attempt failed")
+	case result.Abandoned && outcomeOf(result) != runs.Failed:
+		return r, leases.Invalidf("abandoned", true, "false, unless the attempt failed and was not interrupted")
 	}
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
@@ -276,7 +260,7 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 		return runs.Run{}, err
 	}
 	var explain sync.WaitGroup
-	if r.Outcome == runs.Failed || r.Outcome == runs.Started {
+	if !r.Outcome.Final() {
 		explain.Go(func() {
 			ctx, cancel := firstHalf(ctx)
 			defer cancel()
@@ -291,10 +275,7 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 // tryFinish returns the key's record with the result. It may return arbiter.ErrConflict.
 func (s *Store) tryFinish(ctx context.Context, h runs.Holder, attempt uint32, result runs.Result) (runs.Run, error) {
 	b, err := s.load(ctx, h.Name, bucketOf(h.Key))
-	r, outcome, notHeld := b.get(h.Key), runs.Completed, &leases.NotHeldError{Name: h.Name, Token: h.Token}
-	if result.Failed {
-		outcome = runs.Failed
-	}
+	r, outcome, notHeld := b.get(h.Key), outcomeOf(result), &leases.NotHeldError{Name: h.Name, Token: h.Token}
 	switch {
 	case err != nil:
 		return r, err
@@ -305,7 +286,7 @@ func (s *Store) tryFinish(ctx context.Context, h runs.Holder, attempt uint32, re
 		return r, fmt.Errorf("%w: key %q is at attempt %d, with token %v", notHeld, h.Key, r.Attempt, r.Token)
 	case r.Outcome == outcome: // this request is a retry
 		return r, nil
-	case result.Interrupted, result.Failed && r.Outcome == runs.Canceled:
+	case result.Interrupted && !result.Failed, result.Failed && r.Outcome == runs.Canceled:
 		return r, nil // a canceled attempt may record a completion, but no failure (O8)
 	case r.Outcome != runs.Started && r.Outcome != runs.Canceled:
 		return r, leases.Invalidf("outcome", string(outcome), "%s, which this attempt has already recorded",
@@ -316,7 +297,7 @@ func (s *Store) tryFinish(ctx context.Context, h runs.Holder, attempt uint32, re
 			return r, err
 		}
 	}
-	r.Outcome, r.FinishedAt, r.ExitCode = outcome, s.now(), result.ExitCode
+	r = s.withResult(r, result)
 	return r, s.save(ctx, b, r)
 }
 

@@ -16,7 +16,9 @@ type summary struct {
 	Recent        []record `json:"runs,omitempty"`    // with the latest start first
 	Trimmed       int64    `json:"trimmed,omitempty"` // runs that were due or started up to then may be missing
 	LastSuccess   int64    `json:"success,omitempty"`
-	LastCompleted int64    `json:"completed,omitempty"` // a scheduled time, which other runs may push out of Recent
+	LastCompleted int64    `json:"completed,omitempty"`  // a scheduled time, which other runs may push out of Recent
+	Incomplete    int64    `json:"incomplete,omitempty"` // see runs.Job
+	ReportedAt    int64    `json:"reported,omitempty"`   // when a scheduler last reported such a time
 }
 
 // progress orders the outcomes of one attempt.
@@ -30,7 +32,7 @@ func (e *summary) add(r runs.Run) {
 	if i := slices.IndexFunc(e.Recent, func(old record) bool { return old.Key == r.Key }); i < 0 {
 		e.Recent = append(e.Recent, added)
 	} else if old := e.Recent[i]; cmp.Or(cmp.Compare(added.Token, old.Token), cmp.Compare(added.Attempt, old.Attempt),
-		progress[added.Outcome]-progress[old.Outcome]) > 0 {
+		progress[added.Outcome]-progress[old.Outcome], cmp.Compare(added.Finished, old.Finished)) > 0 {
 		e.Recent[i] = added
 	} else {
 		e.Recent[i].Last = old.Last || added.Last && added.Token == old.Token && added.Attempt == old.Attempt
@@ -41,8 +43,32 @@ func (e *summary) add(r runs.Run) {
 	} else if at == e.LastCompleted {
 		e.LastCompleted = 0
 	}
+	if isResolved(r) && toMillis(runs.ScheduledTime(r.Key)) == e.Incomplete {
+		e.Incomplete, e.ReportedAt = 0, 0
+	}
 	slices.SortFunc(e.Recent, func(a, b record) int { return latestStartFirst(a.run(), b.run()) })
 	e.trim(runs.MaxRecent)
+}
+
+// isResolved reports whether r is completed, or an operator has dealt with it.
+func isResolved(r runs.Run) bool { return r.Outcome.Final() || r.Outcome == runs.Cleared }
+
+// addIncomplete notes a scheduled time that was missed or given up.
+func (e *summary) addIncomplete(at, now time.Time) {
+	if isResolved(findRun(e.Recent, runs.ScheduledKey(at))) {
+		return
+	}
+
+	e.Incomplete = max(toMillis(e.incomplete(now)), toMillis(at))
+	e.ReportedAt = toMillis(now)
+}
+
+// incomplete returns runs.Job.Incomplete.
+func (e *summary) incomplete(now time.Time) time.Time {
+	if now.Sub(toTime(e.ReportedAt)) >= runs.IncompleteFor {
+		return time.Time{}
+	}
+	return toTime(e.Incomplete)
 }
 
 // trim keeps the n runs that started last. Unless space is short, it also keeps the latest scheduled time if that is
@@ -100,7 +126,8 @@ func (e *summary) view(lease string, now time.Time) runs.Job {
 	v := runs.Job{
 		Lease: lease, Schedule: e.expr(), Since: toTime(e.Since), DueAtChange: toTime(e.DueAtChange),
 		LastSuccess: toTime(e.LastSuccess), Overdue: !e.overdue(now).IsZero(), Pause: e.pause(lease, now), Now: now,
-		Recent: e.addMissed(runsOf(e.Recent), now, toTime(e.Trimmed), now, runs.MaxRecent),
+		Incomplete: e.incomplete(now),
+		Recent:     e.addMissed(runsOf(e.Recent), now, toTime(e.Trimmed), now, runs.MaxRecent),
 	}
 	if s := parse(v.Schedule); s != nil {
 		v.NextDue = s.Next(toTime(max(toMillis(now), e.Since)))

@@ -192,7 +192,8 @@ func (s *Store) Cancel(ctx context.Context, lease string) (c runs.Cancellation, 
 	if err != nil || c.Run.Outcome == "" {
 		return c, err
 	}
-	if c.Stopping = old.Outcome != runs.Failed && (holder.HeldWith(old.Token) || old.Token > holder.Token); c.Stopping {
+	hasResult := old.Outcome == runs.Failed || old.Outcome == runs.Interrupted
+	if c.Stopping = !hasResult && (holder.HeldWith(old.Token) || old.Token > holder.Token); c.Stopping {
 		err = s.cfg.Break(ctx, leases.Ref{Name: lease, Token: old.Token})
 	}
 	_ = s.updateList(ctx, listChange{lease: lease, run: c.Run})
@@ -225,7 +226,7 @@ func (s *Store) tryCancel(ctx context.Context, lease, key string, holder leases.
 	switch old = b.get(key); {
 	case old.Outcome == runs.Canceled && holder.HeldWith(old.Token): // an earlier call may not have stopped it
 		return old, old, err
-	case err != nil || old.Outcome != runs.Started && old.Outcome != runs.Failed:
+	case err != nil || old.Outcome != runs.Started && old.Outcome != runs.Failed && old.Outcome != runs.Interrupted:
 		return old, r, err
 	}
 	r = old

@@ -165,7 +165,7 @@ func runEnv(r runs.Run, triggered time.Time) []string {
 }
 
 // saveAndFinish saves the final state, records the command's result and closes s. A command that was stopped or killed
-// has no result, even if it exited with 0, because it may have done any part of its work.
+// is interrupted, even if it exited with 0, because it may have done any part of its work.
 func (j *job) saveAndFinish(c *client.Client, lease *client.Lease, s *saver, r supervisor.Result) (outcome, error) {
 	defer s.close()
 	code, reason := j.classify(r)
@@ -175,14 +175,16 @@ func (j *job) saveAndFinish(c *client.Client, lease *client.Lease, s *saver, r s
 			j.notCompleted("a signal asked the command to stop; run it again"))
 	case r.Lost, j.signaled && !r.TimedOut:
 		return interrupted, j.saveBriefly(s)
-	case r.TimedOut || r.SupervisorKilled || r.Status.Signaled():
+	case r.TimedOut, r.Status.Signaled() && !r.SupervisorKilled && !j.stopping:
+		return interrupted, errors.Join(j.saveBriefly(s), j.recordCrash(c, lease, reason))
+	case r.SupervisorKilled, r.Status.Signaled(): // as when a service manager ends a drain
 		defer j.recordInterruption(c, lease, reason)
 		return interrupted, j.saveBriefly(s)
 	case code != 0:
 		return failed, errors.Join(j.saveBriefly(s), j.recordResult(c, lease, j.failure(code, reason)))
 	case r.CutShort:
-		defer j.recordInterruption(c, lease, "processes outlived the command, and were terminated")
-		return interrupted, errors.Join(j.saveBriefly(s), j.notCompleted("some of its processes had not finished"))
+		return interrupted, errors.Join(j.saveBriefly(s), j.notCompleted("some of its processes had not finished"),
+			j.recordCrash(c, lease, "processes outlived the command, and were terminated"))
 	case j.once.key == "":
 		return completed, j.saveBriefly(s)
 	}
@@ -216,6 +218,12 @@ func (j *job) pauseReason(saveErr error) string {
 
 func (j *job) failure(code int, reason string) runs.Result {
 	return runs.Result{Failed: true, ExitCode: uint8(code), Reason: reason, Output: j.tail.String()}
+}
+
+// recordCrash records an interruption that the command has caused, which counts as a failure.
+func (j *job) recordCrash(c *client.Client, lease *client.Lease, reason string) error {
+	result := runs.Result{Failed: true, Interrupted: true, Reason: reason, Output: j.tail.String()}
+	return j.recordResult(c, lease, result)
 }
 
 // recordInterruption tries briefly to store why an attempt has no result. Only operators read that.

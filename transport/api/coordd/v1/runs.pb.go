@@ -28,7 +28,7 @@ type RunOutcome int32
 const (
 	RunOutcome_RUN_OUTCOME_UNSPECIFIED RunOutcome = 0
 	RunOutcome_RUN_OUTCOME_STARTED     RunOutcome = 1 // it has reported no result, and may still be running
-	RunOutcome_RUN_OUTCOME_INTERRUPTED RunOutcome = 2 // it lost its lease without a result; the work may have been done
+	RunOutcome_RUN_OUTCOME_INTERRUPTED RunOutcome = 2 // it was stopped, or lost its lease; the work may have been done
 	RunOutcome_RUN_OUTCOME_FAILED      RunOutcome = 3
 	RunOutcome_RUN_OUTCOME_COMPLETED   RunOutcome = 4
 	RunOutcome_RUN_OUTCOME_MISSED      RunOutcome = 5 // a scheduled time without an attempt; started_at_unix_ms is that time
@@ -103,8 +103,11 @@ type Run struct {
 	FinishedAtUnixMs int64                  `protobuf:"varint,8,opt,name=finished_at_unix_ms,json=finishedAtUnixMs,proto3" json:"finished_at_unix_ms,omitempty"` // 0 without a result
 	ExitCode         uint32                 `protobuf:"varint,9,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"`                             // of a failed command
 	Dropped          bool                   `protobuf:"varint,10,opt,name=dropped,proto3" json:"dropped,omitempty"`                                              // a missed time that a recent change of the schedule left out
-	Last             bool                   `protobuf:"varint,11,opt,name=last,proto3" json:"last,omitempty"`                                                    // the attempt has reached max_attempts, so the key is given up unless it succeeds
+	Last             bool                   `protobuf:"varint,11,opt,name=last,proto3" json:"last,omitempty"`                                                    // the attempt has reached a limit, so the key is given up unless it succeeds
 	Trigger          string                 `protobuf:"bytes,12,opt,name=trigger,proto3" json:"trigger,omitempty"`                                               // the id of the latest trigger that started the key
+	Failures         uint32                 `protobuf:"varint,13,opt,name=failures,proto3" json:"failures,omitempty"`                                            // how many of the attempts count as failures
+	MaxFailures      uint32                 `protobuf:"varint,14,opt,name=max_failures,json=maxFailures,proto3" json:"max_failures,omitempty"`                   // from the start request, until the attempt has a result
+	Abandoned        bool                   `protobuf:"varint,15,opt,name=abandoned,proto3" json:"abandoned,omitempty"`                                          // it failed before its work began
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -221,6 +224,27 @@ func (x *Run) GetTrigger() string {
 		return x.Trigger
 	}
 	return ""
+}
+
+func (x *Run) GetFailures() uint32 {
+	if x != nil {
+		return x.Failures
+	}
+	return 0
+}
+
+func (x *Run) GetMaxFailures() uint32 {
+	if x != nil {
+		return x.MaxFailures
+	}
+	return 0
+}
+
+func (x *Run) GetAbandoned() bool {
+	if x != nil {
+		return x.Abandoned
+	}
+	return false
 }
 
 // Pause says why no key may start.
@@ -506,8 +530,9 @@ type Job struct {
 	Failing           bool                   `protobuf:"varint,10,opt,name=failing,proto3" json:"failing,omitempty"`                                                    // the latest attempt that has ended failed or was interrupted
 	DueAtChangeUnixMs int64                  `protobuf:"varint,11,opt,name=due_at_change_unix_ms,json=dueAtChangeUnixMs,proto3" json:"due_at_change_unix_ms,omitempty"` // it stays due until the first time of a changed schedule
 	Sites             []*JobSite             `protobuf:"bytes,12,rep,name=sites,proto3" json:"sites,omitempty"`                                                         // sorted by name; ScheduleJob omits this field and the next two
-	State             string                 `protobuf:"bytes,13,opt,name=state,proto3" json:"state,omitempty"`                                                         // the first of: paused, no scheduler, gave up, overdue, failing, site lost, ok
+	State             string                 `protobuf:"bytes,13,opt,name=state,proto3" json:"state,omitempty"`                                                         // the first of: paused, no scheduler, gave up, overdue, failing, incomplete, site lost, ok
 	Problems          []string               `protobuf:"bytes,14,rep,name=problems,proto3" json:"problems,omitempty"`                                                   // why it needs attention, such as "has no scheduler"
+	IncompleteUnixMs  int64                  `protobuf:"varint,15,opt,name=incomplete_unix_ms,json=incompleteUnixMs,proto3" json:"incomplete_unix_ms,omitempty"`        // the latest time that was reported as missed or given up in the last 24 hours, or 0
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -640,14 +665,23 @@ func (x *Job) GetProblems() []string {
 	return nil
 }
 
+func (x *Job) GetIncompleteUnixMs() int64 {
+	if x != nil {
+		return x.IncompleteUnixMs
+	}
+	return 0
+}
+
 type StartRunRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Lease         string                 `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"` // 1 to 128 printable ASCII characters
 	Token         uint64                 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"`
-	Proof         string                 `protobuf:"bytes,4,opt,name=proof,proto3" json:"proof,omitempty"`                                 // from the acquire response
-	MaxAttempts   uint32                 `protobuf:"varint,5,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"` // do not start if the key has had this many; 0: no limit
-	Trigger       string                 `protobuf:"bytes,6,opt,name=trigger,proto3" json:"trigger,omitempty"`                             // the id of the trigger from ScheduleJob, if the start is for that
+	Proof         string                 `protobuf:"bytes,4,opt,name=proof,proto3" json:"proof,omitempty"`                                    // from the acquire response
+	MaxAttempts   uint32                 `protobuf:"varint,5,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`    // do not start if the key has had this many; 0: no limit
+	Trigger       string                 `protobuf:"bytes,6,opt,name=trigger,proto3" json:"trigger,omitempty"`                                // the id of the trigger from ScheduleJob, if the start is for that
+	MaxFailures   uint32                 `protobuf:"varint,7,opt,name=max_failures,json=maxFailures,proto3" json:"max_failures,omitempty"`    // do not start if the key has had this many, or was given up; 0: no limit
+	AfterFailure  uint64                 `protobuf:"varint,8,opt,name=after_failure,json=afterFailure,proto3" json:"after_failure,omitempty"` // with max_failures, a failed attempt is retried only if this is its token
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -724,9 +758,23 @@ func (x *StartRunRequest) GetTrigger() string {
 	return ""
 }
 
+func (x *StartRunRequest) GetMaxFailures() uint32 {
+	if x != nil {
+		return x.MaxFailures
+	}
+	return 0
+}
+
+func (x *StartRunRequest) GetAfterFailure() uint64 {
+	if x != nil {
+		return x.AfterFailure
+	}
+	return 0
+}
+
 type StartRunResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Started       bool                   `protobuf:"varint,1,opt,name=started,proto3" json:"started,omitempty"` // do the work only if set; otherwise run is completed, skipped, canceled or last
+	Started       bool                   `protobuf:"varint,1,opt,name=started,proto3" json:"started,omitempty"` // do the work only if set; otherwise run is the record that rules out a start
 	Run           *Run                   `protobuf:"bytes,2,opt,name=run,proto3" json:"run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -786,9 +834,10 @@ type FinishRunRequest struct {
 	Failed        bool                   `protobuf:"varint,6,opt,name=failed,proto3" json:"failed,omitempty"`
 	ExitCode      uint32                 `protobuf:"varint,7,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"` // up to 255 with failed; otherwise 0
 	Pause         string                 `protobuf:"bytes,8,opt,name=pause,proto3" json:"pause,omitempty"`                        // if set, the job is first paused for this reason, which is cut to 400 bytes
-	Interrupted   bool                   `protobuf:"varint,9,opt,name=interrupted,proto3" json:"interrupted,omitempty"`           // store only reason and output; the attempt has no result
+	Interrupted   bool                   `protobuf:"varint,9,opt,name=interrupted,proto3" json:"interrupted,omitempty"`           // store only reason and output; with failed, an interruption that counts as a failure
 	Reason        string                 `protobuf:"bytes,10,opt,name=reason,proto3" json:"reason,omitempty"`                     // of a failure or interruption; cut to 400 bytes
 	Output        string                 `protobuf:"bytes,11,opt,name=output,proto3" json:"output,omitempty"`                     // the last 4 KiB are kept, and anyone who may read the job sees them
+	Abandoned     bool                   `protobuf:"varint,12,opt,name=abandoned,proto3" json:"abandoned,omitempty"`              // with failed: the work never began, so the attempt counts towards no limit
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -898,6 +947,13 @@ func (x *FinishRunRequest) GetOutput() string {
 		return x.Output
 	}
 	return ""
+}
+
+func (x *FinishRunRequest) GetAbandoned() bool {
+	if x != nil {
+		return x.Abandoned
+	}
+	return false
 }
 
 type FinishRunResponse struct {
@@ -2260,7 +2316,7 @@ var File_coordd_v1_runs_proto protoreflect.FileDescriptor
 
 const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\n" +
-	"\x14coordd/v1/runs.proto\x12\tcoordd.v1\x1a\x16coordd/v1/coordd.proto\"\x94\x03\n" +
+	"\x14coordd/v1/runs.proto\x12\tcoordd.v1\x1a\x16coordd/v1/coordd.proto\"\xf1\x03\n" +
 	"\x03Run\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
 	"\aoutcome\x18\x02 \x01(\x0e2\x15.coordd.v1.RunOutcomeR\aoutcome\x12\x14\n" +
@@ -2274,7 +2330,10 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\adropped\x18\n" +
 	" \x01(\bR\adropped\x12\x12\n" +
 	"\x04last\x18\v \x01(\bR\x04last\x12\x18\n" +
-	"\atrigger\x18\f \x01(\tR\atrigger\"\x95\x01\n" +
+	"\atrigger\x18\f \x01(\tR\atrigger\x12\x1a\n" +
+	"\bfailures\x18\r \x01(\rR\bfailures\x12!\n" +
+	"\fmax_failures\x18\x0e \x01(\rR\vmaxFailures\x12\x1c\n" +
+	"\tabandoned\x18\x0f \x01(\bR\tabandoned\"\x95\x01\n" +
 	"\x05Pause\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\"\n" +
@@ -2297,7 +2356,7 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"RunFailure\x12 \n" +
 	"\x03run\x18\x01 \x01(\v2\x0e.coordd.v1.RunR\x03run\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x16\n" +
-	"\x06output\x18\x03 \x01(\tR\x06output\"\xe3\x03\n" +
+	"\x06output\x18\x03 \x01(\tR\x06output\"\x91\x04\n" +
 	"\x03Job\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x1a\n" +
 	"\bschedule\x18\x02 \x01(\tR\bschedule\x12\"\n" +
@@ -2313,17 +2372,20 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\x15due_at_change_unix_ms\x18\v \x01(\x03R\x11dueAtChangeUnixMs\x12(\n" +
 	"\x05sites\x18\f \x03(\v2\x12.coordd.v1.JobSiteR\x05sites\x12\x14\n" +
 	"\x05state\x18\r \x01(\tR\x05state\x12\x1a\n" +
-	"\bproblems\x18\x0e \x03(\tR\bproblems\"\xa2\x01\n" +
+	"\bproblems\x18\x0e \x03(\tR\bproblems\x12,\n" +
+	"\x12incomplete_unix_ms\x18\x0f \x01(\x03R\x10incompleteUnixMs\"\xea\x01\n" +
 	"\x0fStartRunRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05token\x18\x03 \x01(\x04R\x05token\x12\x14\n" +
 	"\x05proof\x18\x04 \x01(\tR\x05proof\x12!\n" +
 	"\fmax_attempts\x18\x05 \x01(\rR\vmaxAttempts\x12\x18\n" +
-	"\atrigger\x18\x06 \x01(\tR\atrigger\"N\n" +
+	"\atrigger\x18\x06 \x01(\tR\atrigger\x12!\n" +
+	"\fmax_failures\x18\a \x01(\rR\vmaxFailures\x12#\n" +
+	"\rafter_failure\x18\b \x01(\x04R\fafterFailure\"N\n" +
 	"\x10StartRunResponse\x12\x18\n" +
 	"\astarted\x18\x01 \x01(\bR\astarted\x12 \n" +
-	"\x03run\x18\x02 \x01(\v2\x0e.coordd.v1.RunR\x03run\"\x9d\x02\n" +
+	"\x03run\x18\x02 \x01(\v2\x0e.coordd.v1.RunR\x03run\"\xbb\x02\n" +
 	"\x10FinishRunRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
@@ -2336,7 +2398,8 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\vinterrupted\x18\t \x01(\bR\vinterrupted\x12\x16\n" +
 	"\x06reason\x18\n" +
 	" \x01(\tR\x06reason\x12\x16\n" +
-	"\x06output\x18\v \x01(\tR\x06output\"5\n" +
+	"\x06output\x18\v \x01(\tR\x06output\x12\x1c\n" +
+	"\tabandoned\x18\f \x01(\bR\tabandoned\"5\n" +
 	"\x11FinishRunResponse\x12 \n" +
 	"\x03run\x18\x01 \x01(\v2\x0e.coordd.v1.RunR\x03run\"e\n" +
 	"\x0fListRunsRequest\x12\x14\n" +

@@ -369,6 +369,7 @@ const JOB_STATES = [
   reported("gave up", "bad"),
   reported("overdue", "bad"),
   reported("failing", "bad"),
+  reported("incomplete", "warn"),
   reported("site lost", "warn", "lost a site"),
   { name: "Paused", tone: "warn", problem: "paused with a problem", test: j => j.pause && j.problems.length > 0 },
   { name: "Paused", tone: "muted", test: j => j.pause },
