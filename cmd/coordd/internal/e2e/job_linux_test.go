@@ -29,7 +29,7 @@ func TestJobCommands(t *testing.T) {
 	want(1, "no job to check", "job list typo --check")
 	want(1, "", "run bill --schedule @daily -- false")
 	want(1, `coordd: job "bill" `, "job list --check")
-	want(0, `(?s)\naws +up +20.*last failure .*failed \(exit 1\)`, "job show bill")
+	want(0, `(?s)\naws +external +20.*last failure .*failed \(exit 1\)`, "job show bill")
 	want(cli.ExitUsage, "no coordd cron", "job trigger bill")
 	want(cli.ExitUsage, "both --from and --to", "job trigger bill --from 2026-01-01")
 	want(cli.ExitUsage, "want a time", "job trigger bill --time=")
