@@ -69,6 +69,11 @@ func Recast(err, from, to error) error {
 	return &textError{strings.TrimPrefix(cause, from.Error()+": "), next, to}
 }
 
+// OneLine returns an error's text on a single line.
+func OneLine(err error) string {
+	return strings.Join(strings.FieldsFunc(err.Error(), func(r rune) bool { return r == '\n' || r == '\r' }), "; ")
+}
+
 // Join reverses Split.
 func Join(cause, next string) string {
 	if next == "" {

@@ -71,6 +71,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{dialing, apiTypes + dialing},
 	{"transport/... internal/rpc/...", apiTypes + "transport/... internal/rpc/... internal/health"},
 	{"coorddtest", apiTypes + "arbiter/setup client node internal/nodehook internal/testing/memnet"},
+	{"internal/scheduler", "leases leases/clock leases/runs"},
 	{"client", apiTypes + "transport tokens/guard internal/protocol/holder"},
 	{
 		"node/internal/lessor",
@@ -91,7 +92,8 @@ var components = []struct{ packages, mayImport patterns }{
 	{
 		"cmd/... examples/...",
 		apiTypes + engines + drills + `cmd/... internal/config/... member client node fsm internal/protocol/table
-		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki`,
+		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki
+		internal/scheduler`,
 	},
 }
 

@@ -134,9 +134,7 @@ func ExitCode(err error) int {
 }
 
 // OneLine returns an error's text on a single line.
-func OneLine(err error) string {
-	return strings.Join(strings.FieldsFunc(err.Error(), func(r rune) bool { return r == '\n' || r == '\r' }), "; ")
-}
+func OneLine(err error) string { return errs.OneLine(err) }
 
 // WithoutPath strips the path from a file error, for messages that already name the file.
 func WithoutPath(err error) error {

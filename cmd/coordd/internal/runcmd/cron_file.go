@@ -26,7 +26,7 @@ type cronFile struct {
 }
 
 // load returns a scheduler for each job, in the file's order. It prints each bad line to stderr.
-func (f *cronFile) load(stderr io.Writer) (all []*scheduler, _ error) {
+func (f *cronFile) load(stderr io.Writer) (all []*cronJob, _ error) {
 	text, err := os.ReadFile(f.path)
 	if err != nil {
 		return nil, cli.Usagef("--file %s: %w", f.path, cli.WithoutPath(err))
@@ -40,7 +40,7 @@ func (f *cronFile) load(stderr io.Writer) (all []*scheduler, _ error) {
 		if err != nil {
 			return fmt.Errorf("job %s: %w", entry.Name, err)
 		}
-		if s.dir.path != "" && slices.ContainsFunc(all, func(o *scheduler) bool { return o.dir.path == s.dir.path }) {
+		if s.dir.path != "" && slices.ContainsFunc(all, func(o *cronJob) bool { return o.dir.path == s.dir.path }) {
 			return fmt.Errorf("another job has --checkpoint-dir %s; give each job its own", s.dir.path)
 		}
 		all = append(all, s)
@@ -53,7 +53,7 @@ func (f *cronFile) load(stderr io.Writer) (all []*scheduler, _ error) {
 		return nil, cli.Usagef("%s is not valid", f.path)
 	}
 	otherZone := daily.schedule.ZoneWarning(time.Now(), true) != ""
-	if slices.ContainsFunc(all, func(s *scheduler) bool {
+	if slices.ContainsFunc(all, func(s *cronJob) bool {
 		return lookupEnv(s.entry.Env, "CRON_TZ") == "" && (otherZone || lookupEnv(s.entry.Env, "TZ") != "")
 	}) {
 		fmt.Fprintf(stderr, "coordd: schedules are in UTC, not local time; start %s with CRON_TZ=ZONE or CRON_TZ=UTC\n",
@@ -63,7 +63,7 @@ func (f *cronFile) load(stderr io.Writer) (all []*scheduler, _ error) {
 }
 
 // newScheduler applies a job's flags to the defaults.
-func (f *cronFile) newScheduler(entry crontab.Job) (*scheduler, error) {
+func (f *cronFile) newScheduler(entry crontab.Job) (*cronJob, error) {
 	var o cronOptions
 	var cmd, process cobra.Command
 	fs := cmd.Flags()

@@ -22,6 +22,8 @@ const (
 	promptly = 15 * time.Second
 )
 
+func latest(times ...time.Time) time.Time { return slices.MaxFunc(times, time.Time.Compare) }
+
 // timetable is a schedule whose times the model can compute without the parser.
 type timetable struct {
 	expr    string

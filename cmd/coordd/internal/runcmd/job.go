@@ -22,6 +22,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/crontab"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
+	"github.com/coordd/coordd/internal/scheduler"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
@@ -102,15 +103,15 @@ func (j *job) startTree(c supervisor.Command, keep *tail) (processTree, error) {
 func (j *job) now() clock.Instant { return cmp.Or(j.clock, clock.System()).Now() }
 
 // outcome is how a term ended.
-type outcome int
+type outcome = scheduler.Outcome
 
 const (
-	notStarted  outcome = iota // an error or a signal came before the command started
-	held                       // another client holds the lease
-	skipped                    // the key was completed earlier
-	completed                  // the command succeeded, and its key, if any, is recorded as completed
-	failed                     // the command exited with an error, or cannot be executed
-	interrupted                // the command was cut short, or its success is not recorded
+	notStarted  = scheduler.NotStarted
+	held        = scheduler.Held
+	skipped     = scheduler.Skipped
+	completed   = scheduler.Completed // also without a key
+	failed      = scheduler.Failed    // also if the command cannot be executed
+	interrupted = scheduler.Interrupted
 )
 
 // term is the result of one turn at the lease. If a signal asked to stop, job.stopping is also set.

@@ -1,0 +1,142 @@
+package runcmd
+
+import (
+	"cmp"
+	"context"
+	"os"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/scheduler"
+	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/leases/runs"
+)
+
+// cronJob is the scheduler.Worker that runs a command, and stops at a signal.
+type cronJob struct {
+	job
+	policy  scheduler.Policy
+	hooks   hookFlags
+	group   *scheduler.Group // the jobs of a file share one; otherwise loop starts it
+	started time.Time        // if zero, the first call of loop counts
+
+	client    *client.Client
+	scheduler *scheduler.Scheduler     // keeps its place in the schedule if loop is called again
+	hookEnv   atomic.Pointer[[]string] // a copy of connEnv for the hooks' goroutine
+}
+
+// loop schedules the job until a signal or a permanent error.
+func (j *cronJob) loop(ctx context.Context, c *client.Client) error {
+	j.client = c
+	j.started = cmp.Or(j.started, time.Now())
+	if err := j.connectEarly(ctx, c, cli.ProbeInterval); err != nil && !j.stopping {
+		return err
+	}
+
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	if j.group == nil {
+		j.group = scheduler.NewGroup(c, j.owner())
+		go j.group.SendHeartbeats(ctx)
+	}
+	if j.scheduler == nil {
+		j.scheduler = scheduler.New(j.group, j.schedulerConfig())
+	}
+
+	defer j.awaitHooks()
+	if err := j.scheduler.Run(ctx); err != nil {
+		return err
+	}
+
+	j.infof("cron %s: stopped by a signal", j.name)
+	return j.routineExit(0, nil)
+}
+
+func (j *cronJob) schedulerConfig() scheduler.Config {
+	return scheduler.Config{
+		Name:      j.name,
+		Schedule:  j.schedule.Schedule,
+		Policy:    j.policy,
+		Worker:    j,
+		Started:   j.started,
+		Timeout:   j.conn.Timeout,
+		Clock:     cmp.Or(j.clock, clock.System()),
+		OnSuccess: j.hook("--on-success", j.hooks.onSuccess),
+		OnFailure: j.hook("--on-failure", j.hooks.onFailure),
+		Infof:     j.infof,
+		Warnf:     j.warnf,
+	}
+}
+
+// awaitHooks gives the remaining hooks the time of one to finish. A signal ends the wait.
+func (j *cronJob) awaitHooks() {
+	deadline := j.now().Add(j.policy.HookTimeout + j.limits.Grace)
+	if sig := j.idle(deadline, j.scheduler.HooksDone()); sig != 0 {
+		j.stopOn(sig)
+	}
+}
+
+// updateHookEnv must follow each call that may open the first session, which adds to connEnv.
+func (j *cronJob) updateHookEnv() {
+	env := slices.Clone(j.connEnv)
+	j.hookEnv.Store(&env)
+}
+
+func (j *cronJob) Stopping() bool { return j.stopping }
+
+func (j *cronJob) Connect(ctx context.Context) (bool, error) {
+	err := j.connectEarly(ctx, j.client, j.conn.Timeout)
+	j.updateHookEnv()
+	return j.connected, err
+}
+
+func (j *cronJob) Wait(ctx context.Context, f func(context.Context)) {
+	sig, _ := j.interruptible(ctx, func(ctx context.Context) error {
+		f(ctx)
+		return nil
+	})
+	if sig != 0 {
+		j.stopOn(sig)
+	}
+}
+
+func (j *cronJob) Call(ctx context.Context, f func(context.Context) error) error {
+	return j.callBeforeStart(ctx, f)
+}
+
+func (j *cronJob) Attempt(ctx context.Context, a scheduler.Attempt) scheduler.Result {
+	j.once.key = a.Key
+	j.once.trigger = a.Trigger
+	j.wait = cli.WaitFlag(a.Wait)
+	j.attempt = runs.Run{}
+	j.startAttempt = func(ctx context.Context, c *client.Client, lease *client.Lease) (runs.Run, bool, error) {
+		return a.Start(ctx, func(ctx context.Context, o runs.StartOptions) (runs.Run, bool, error) {
+			return c.StartRun(ctx, lease, a.Key, o)
+		})
+	}
+
+	t := j.term(ctx, j.client)
+	j.updateHookEnv()
+
+	code := cli.ExitCode(t.err)
+	if t.outcome == completed && code != cli.ExitUnsaved {
+		t.err = nil
+	}
+
+	flagsRefused := t.outcome == notStarted && code == cli.ExitUsage && !j.accepted.Load()
+	outputClosed := code == 128+int(unix.SIGPIPE) && isBrokenPipe(os.Stdout)
+	return scheduler.Result{Outcome: t.outcome, Run: j.attempt, Err: t.err, Fatal: flagsRefused || outputClosed}
+}
+
+// isBrokenPipe reports whether f is a pipe that has lost its reader.
+func isBrokenPipe(f *os.File) bool {
+	fds := []unix.PollFd{{Fd: int32(f.Fd()), Events: unix.POLLOUT}}
+	_, err := unix.Poll(fds, 0)
+	return err == nil && fds[0].Revents&(unix.POLLERR|unix.POLLHUP) != 0
+}

@@ -1,0 +1,71 @@
+package scheduler
+
+import (
+	"context"
+	"time"
+
+	"github.com/coordd/coordd/leases/runs"
+)
+
+// Client is the part of client.Client that a scheduler uses.
+type Client interface {
+	SetSchedule(ctx context.Context, name string, s *runs.Schedule, started time.Time) (runs.Job, error)
+	GetRun(ctx context.Context, name, key string) (runs.Run, error)
+	Runs() (runs.Backend, error)
+}
+
+// Worker does a job's work, and decides when its scheduler stops. Only the goroutine of Scheduler.Run calls it.
+type Worker interface {
+	// Attempt acquires the job's lease, calls a.Start, does the work, records its result and releases the lease.
+	Attempt(ctx context.Context, a Attempt) Result
+
+	// Connect tries to open the session that Attempt needs, unless it has done so before. An error ends the scheduler.
+	Connect(ctx context.Context) (connected bool, err error)
+
+	// Wait calls f once, with a context that also ends if the worker is asked to stop.
+	Wait(ctx context.Context, f func(context.Context))
+
+	// Call is like Wait, for a request that retries until its context ends. It may repeat f to report a delay.
+	Call(ctx context.Context, f func(context.Context) error) error
+
+	// Stopping reports whether the worker has been asked to stop.
+	Stopping() bool
+}
+
+// Attempt asks a worker to run one key.
+type Attempt struct {
+	Key     string
+	Trigger runs.Trigger  // zero for a scheduled time
+	Wait    time.Duration // how long to try for the lease and the start
+
+	// Start must be called under the lease, and may be repeated. It calls record unless the key must no longer run,
+	// and has the same results.
+	Start func(ctx context.Context, record StartFunc) (run runs.Run, started bool, err error)
+}
+
+// StartFunc is client.Client.StartRun for the worker's lease and key.
+type StartFunc func(context.Context, runs.StartOptions) (run runs.Run, started bool, err error)
+
+// Result is the end of an Attempt.
+type Result struct {
+	Outcome Outcome
+	Run     runs.Run // from Attempt.Start; zero if that was not reached
+	Err     error    // why the key is not completed; with Completed, nil or a problem to log
+	Fatal   bool     // every attempt would end with Err, so the scheduler ends
+}
+
+// Outcome is how an Attempt ended.
+type Outcome int
+
+// The outcomes of an Attempt.
+const (
+	NotStarted  Outcome = iota // an error or a request to stop came before the work
+	Held                       // another client held the lease throughout the wait
+	Skipped                    // the key has a final outcome, or a later time is completed
+	Completed                  // the work succeeded, and that is recorded
+	Failed                     // the work ended with an error
+	Interrupted                // the work was cut short, or its success is not recorded
+)
+
+// ran reports whether the work began.
+func (o Outcome) ran() bool { return o == Completed || o == Failed || o == Interrupted }
