@@ -80,7 +80,11 @@ type Trigger struct {
 
 // Done reports whether the attempts for t have ended, given its key's record.
 func (t Trigger) Done(r Run) bool {
-	return r.Outcome == Completed || r.Trigger == t.ID && (r.GaveUp() || r.Outcome == Canceled || r.Outcome == Cleared)
+	if r.Outcome == Completed || r.Outcome == Evicted {
+		return true
+	}
+
+	return r.Trigger == t.ID && (r.GaveUp() || r.Outcome == Canceled || r.Outcome == Cleared)
 }
 
 // Cancellation is the effect of Controls.Cancel. It is zero if there was nothing to cancel.

@@ -22,7 +22,7 @@ const (
 	ManualPrefix = "manual-"
 	// MaxPage is the maximum number of runs in a page.
 	MaxPage = 5000
-	// DefaultRetention is the least time for which a record is kept after its last change.
+	// DefaultRetention is the least time for which a record is kept after its last change, unless it is Evicted.
 	DefaultRetention = 90 * 24 * time.Hour
 	// MaxReason is the number of bytes that are kept of the reason for a pause.
 	MaxReason = 400
@@ -70,6 +70,7 @@ const (
 	Missed      Outcome = "missed"   // a scheduled time that has no attempt; it is never stored
 	Skipped     Outcome = "skipped"  // like Missed, but in a manual pause
 	Canceled    Outcome = "canceled" // an operator has ended the key's attempts; the work may be partly done
+	Evicted     Outcome = "evicted"  // an old time of a frequent job, which may have run; it starts only after a clear
 )
 
 // Final reports whether a key with this outcome starts again only if an operator asks for that.
@@ -141,6 +142,8 @@ func (r Run) String() string {
 	switch r.Outcome {
 	case Skipped:
 		return fmt.Sprintf("key %q was due while the job was paused", r.Key)
+	case Evicted:
+		return fmt.Sprintf("key %q is too old to have a record, and may have run", r.Key)
 	case Missed, Cleared, Canceled:
 		return fmt.Sprintf("key %q %s", r.Key, what)
 	case Failed:

@@ -30,7 +30,7 @@ var exempt = []struct{ labels, reason string }{
 	{"S38", "an assumption: clock rates differ by at most ρ"},
 	{"S88", "run records are not simulated; see runs.pml and once_test.go in nodetest"},
 	{"S91", "disk writes are not simulated; see overlap_test.go in raftgroup"},
-	{"S93 S98 S99", "run records are not simulated; see runs.pml and the runstore tests"},
+	{"S93 S98 S99 S102", "run records are not simulated; see runs.pml and the runstore tests"},
 	{"V6", "an optimization that skips a grace period"},
 	{"V9", "log entry size is not simulated; the lease table tests cover multipart imports"},
 	{"V17 V18 V19", "arbiter throughput is not simulated; see capacity_test.go in nodetest"},

@@ -10,6 +10,9 @@ rows='
 -   | the same for a scheduled time                      | -DLOSS=2 -DCLEAR -DSCHEDULED
 -   | a cancel, a trigger, a duplicate and a clear       | -DCANCEL -DDUPLICATE -DCLEAR
 -   | a skipped time, a trigger and a cancel             | -DSKIP -DCANCEL -DTRIES=2
+-   | three holders, evictions and a clear               | -DEVICT -DHOLDERS=3 -DCLEAR
+-   | evictions, a duplicate and a clear                 | -DEVICT -DDUPLICATE -DCLEAR
+W   | an evicted time starts after a clear               | -DEVICT -DCLEAR -DONLY=26
 W   | a canceled attempt succeeds before it stops        | -DCANCEL -DONLY=25
 W   | a retry completes                                  | -DHOLDERS=3
 W   | a time is cleared after a recovery, and retried    | -DLOSS=1 -DCLEAR -DSCHEDULED -DONLY=21
@@ -43,5 +46,8 @@ I11 | a canceled key is retried (O8)                     | -DCANCEL -DM_NOCANCEL
 I11 | a failure replaces a cancel (O8)                   | -DCANCEL -DM_FAILCANCELED
 I11 | the queue is emptied after the cancel (O8)         | -DCANCEL -DM_QUEUELAST
 I11 | a removed trigger starts (O9)                      | -DCANCEL -DM_NOQUEUE
+I8  | an eviction leaves no time (O10)                   | -DEVICT -DM_FORGETTIME
+I8  | an eviction leaves no token (O10)                  | -DEVICT -DHOLDERS=3 -DCLEAR -DM_FORGETTOKEN
+I8  | a holder evicts its own record (O10)               | -DEVICT -DCLEAR -DDUPLICATE -DM_EVICTOWN
 '
 check runs.pml "$rows" -E

@@ -5,6 +5,7 @@
    PAUSE      results may carry a pause reason, and an operator resumes the job once
    CANCEL     a trigger is queued, and an operator cancels the job once
    SKIP       the key is a scheduled time in a manual pause, and a trigger for it is queued
+   EVICT      the key is a scheduled time, and the start of a later one may evict it, twice
    DUPLICATE  one request is delivered twice
    LOSS=n     the record is lost n times, each followed by a recovery or a pause of the job
    SCHEDULED  the key is a scheduled time before every recovery */
@@ -20,7 +21,7 @@
 #define CHECK(i, ok) assert((ONLY != 0 && ONLY != i) || (ok))
 #define WITNESS(i, reached) assert(ONLY != i || !(reached))
 
-mtype = { none, started, failed, completed, cleared, canceled };
+mtype = { none, started, failed, completed, cleared, canceled, evicted };
 
 /* The bucket. stamp is the time of the start or clear, as the number of losses found before it. */
 mtype outcome = none;
@@ -114,6 +115,7 @@ inline start() {
 #ifndef M_NOSKIP
      :: o == completed -> break
 #endif
+     :: o == evicted -> break /* O10 */
 #ifndef M_STARTFENCE
      :: t > me -> break
 #endif
@@ -149,6 +151,7 @@ inline start() {
           CHECK(11, version > 0 || forTrigger);
 #endif
           WITNESS(21, o == failed && epoch > 0);
+          WITNESS(26, o == cleared && t > 0 && n == 0);
           WITNESS(22, unsaved);
           WITNESS(23, o == cleared && t == me && holder != me && copy);
 #ifdef M_RENUMBER
@@ -275,6 +278,28 @@ active proctype clear() { /* O6 */
     outcome = none; token = 0; number = 0;
 #endif
     done = false; dismissed = false; latest = 0; FORGET
+  }
+}
+#endif
+
+#ifdef EVICT
+/* O10. The key may also have no record, if a later time of its bucket is evicted. */
+active [2] proctype evict() {
+  byte me;
+  atomic { holder > 0; me = holder }; /* O1 for the later time */
+  atomic {
+#ifdef M_EVICTOWN
+    outcome != cleared && token <= me;
+#else
+    outcome != cleared && token < me;
+#endif
+    outcome = evicted; token = me; number = 0; triggered = false; version++; me = 0;
+#ifdef M_FORGETTIME
+    outcome = none;
+#endif
+#ifdef M_FORGETTOKEN
+    token = 0;
+#endif
   }
 }
 #endif

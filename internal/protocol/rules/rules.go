@@ -350,14 +350,16 @@ const (
 
 	// Run records.
 
-	StartFence    // a run does not start if a higher token has started its key (O2)
-	FinishFence   // only the latest attempt records an outcome (O3)
-	SkipCompleted // a completed key does not start again (O2)
-	PauseBlocks   // no key starts while its job is paused (O5)
-	ClearFence    // a cleared record keeps its token and number (O6)
-	PauseSkips    // a time in a manual pause does not start later (O7)
-	CancelBlocks  // a canceled key does not start again (O8)
-	TriggerQueued // a start for a trigger needs it in the queue (O9)
+	StartFence     // a run does not start if a higher token has started its key (O2)
+	FinishFence    // only the latest attempt records an outcome (O3)
+	SkipCompleted  // a completed key does not start again (O2)
+	PauseBlocks    // no key starts while its job is paused (O5)
+	ClearFence     // a cleared record keeps its token and number (O6)
+	PauseSkips     // a time in a manual pause does not start later (O7)
+	CancelBlocks   // a canceled key does not start again (O8)
+	TriggerQueued  // a start for a trigger needs it in the queue (O9)
+	EvictionBlocks // a bucket remembers the latest time that it has evicted (O10)
+	EvictionFence  // a clear of an evicted time rejects the tokens from before the eviction (O10)
 
 	// Schedules.
 

@@ -13,7 +13,7 @@ import (
 // outcomes is indexed by coorddv1.RunOutcome.
 var outcomes = []runs.Outcome{
 	"", runs.Started, runs.Interrupted, runs.Failed, runs.Completed, runs.Missed, runs.Cleared, runs.Skipped,
-	runs.Canceled,
+	runs.Canceled, runs.Evicted,
 }
 
 func ToRun(r runs.Run) *coorddv1.Run {

@@ -1,6 +1,7 @@
 package runstore
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"fmt"
@@ -18,14 +19,14 @@ import (
 
 const (
 	// buckets is the number of registers per job, and is part of the stored format. At one run a minute
-	// for 90 days, each has about 500 records.
+	// for 90 days, each has about 500 records if the keys are not times.
 	buckets = 256
 	// maxOwner limits each part of a stored owner, so that those records fit whatever their size.
 	maxOwner = 64
-	// maxEvicted limits the records that one write removes, and so the harm that a wrong clock can do.
-	maxEvicted = 2
-	// maxEvictedIfFull makes room for the largest record.
-	maxEvictedIfFull = 8
+	// maxExpired limits the expired records that one write removes, and so the harm that a wrong clock can do.
+	maxExpired = 2
+	// maxExpiredIfFull makes room for the largest record.
+	maxExpiredIfFull = 8
 )
 
 // bucket is the content of one register.
@@ -33,6 +34,7 @@ type bucket struct {
 	register
 	Lease   string   `json:"lease"`
 	Records []record `json:"runs"` // in the order of their last change
+	Evicted eviction `json:"evicted,omitzero"`
 }
 
 // record is the stored form of a run. Its names are short, because a write costs by the kilobyte.
@@ -105,8 +107,8 @@ func jobID(lease string) []byte {
 
 func bucketOf(key string) int { return int(sha256.Sum256([]byte(key))[0]) }
 
-// get returns a key's run, which is zero if there is none.
-func (b *bucket) get(key string) runs.Run { return findRun(b.Records, key) }
+// get returns a key's run, which is zero if the key has no record and cannot have been evicted.
+func (b *bucket) get(key string) runs.Run { return cmp.Or(findRun(b.Records, key), b.evictedRun(key)) }
 
 func findRun(records []record, key string) runs.Run {
 	if i := slices.IndexFunc(records, func(r record) bool { return r.Key == key }); i >= 0 {
@@ -115,28 +117,28 @@ func findRun(records []record, key string) runs.Run {
 	return runs.Run{}
 }
 
-// set replaces a key's run, and reports whether it fits. A start or a new record evicts expired ones.
+// set replaces a key's run, and reports whether it fits. A start or a new record removes expired ones.
 func (b *bucket) set(r runs.Run, now time.Time, retention time.Duration) (fits bool) {
 	// A record must have expired by the previous writer's clock too, in case this one is far ahead.
 	cutoff := now.UnixMilli()
 	if n := len(b.Records); n > 0 {
 		cutoff = min(cutoff, max(b.Records[n-1].Started, b.Records[n-1].Finished))
 	}
-	reserved := b.get(r.Key).Outcome != ""
+	reserved := findRun(b.Records, r.Key).Outcome != ""
 	added := recordOf(r)
 	added.Expires = now.Add(retention).UnixMilli()
 	b.Records = append(slices.DeleteFunc(b.Records, func(old record) bool { return old.Key == r.Key }), added)
 	if reserved && r.Outcome != runs.Started {
 		return true
 	}
-	if b.evict(cutoff, maxEvicted); !b.full() {
+	if b.expire(cutoff, maxExpired); !b.full() {
 		return true
 	}
-	b.evict(now.UnixMilli(), maxEvictedIfFull) // a full bucket gets no writes, so the previous one only grows older
+	b.expire(now.UnixMilli(), maxExpiredIfFull) // a full bucket gets no writes, so the previous one only grows older
 	return !b.full()
 }
 
-func (b *bucket) evict(cutoff int64, limit int) {
+func (b *bucket) expire(cutoff int64, limit int) {
 	b.Records = slices.DeleteFunc(b.Records, func(r record) bool {
 		if r.Expires >= cutoff {
 			return false
@@ -152,7 +154,8 @@ func (b *bucket) full() bool { return len(encode(b))+finishBytes*len(b.Records) 
 func (s *Store) readBucket(ctx context.Context, lease string, index int) (b bucket, err error) {
 	err = s.read(ctx, fmt.Sprintf("runs/%x/%d", jobID(lease), index), &b.register, &b)
 	if b.damaged || b.exists() && b.Lease != lease {
-		b.damaged, b.Records = true, nil
+		b = bucket{register: b.register}
+		b.damaged = true
 	}
 	b.Lease = lease
 	return b, err
@@ -173,7 +176,7 @@ func (s *Store) save(ctx context.Context, b bucket, r runs.Run) error {
 		return errs.Advise(&leases.ExhaustedError{
 			Resource: fmt.Sprintf("runs of %q within their retention", b.Lease),
 			Limit:    uint64(buckets * len(b.Records)),
-		}, "run it less often, or lower --run-retention")
+		}, "use times such as 2026-12-25T02:30:00Z as keys, or lower --run-retention")
 	}
 	return b.write(ctx, encode(b))
 }

@@ -23,10 +23,12 @@ func TestEncodingIsFixed(t *testing.T) {
 	triggers := []runs.Trigger{{ID: "id", Key: "key", At: toTime(1)}}
 	r := register{Format: format}
 	golden.Encodings(t, "runs-level1",
-		encode(bucket{r, "job", records}), encode(job{r, state, 1, []int{2}, 3, triggers, []claim{{"key", 1, "id"}}}),
+		encode(bucket{r, "job", records, eviction{}}),
+		encode(job{r, state, 1, []int{2}, 3, triggers, []claim{{"key", 1, "id"}}}),
 		encode(resumption{r, 1, Recovery{}}),
 		encode(jobShard{register: r, Jobs: map[string]*summary{"job": {state, records, 1, 2, 3, 4, 5}}}),
 		encode(schedulerList{r, map[string]heartbeat{"id": {owner, []byte{1}, 2}}}),
 		encode(triggerCounts{register: r, Counts: [buckets]uint32{1}}),
 		encode(lastFailure{r, runs.Failure{Run: records[0].run(), Reason: "why", Output: "text"}}))
+	golden.Encodings(t, "evicted-level1", encode(bucket{r, "job", records, eviction{1, 2}}))
 }

@@ -82,12 +82,17 @@ func (s *Store) loadPage(ctx context.Context, req runs.ListRequest, j job) (runs
 	}
 	defer s.runLists.Leave()
 	var found [buckets][]record
+	var evicted [buckets]int64
 	if err := forEach(ctx, buckets, func(ctx context.Context, i int) error {
 		b, err := s.load(ctx, req.Lease, i)
 		found[i] = b.Records
+		evicted[i] = b.Evicted.Latest
 		return err
 	}); err != nil {
 		return runs.Page{}, err
+	}
+	if latest := toTime(slices.Max(evicted[:])); latest.After(oldest) {
+		oldest = latest // an earlier time without a record may have run
 	}
 	if start, _, ok := strings.Cut(req.After, "/"); ok {
 		ms, _ := strconv.ParseInt(start, 10, 64)

@@ -23,6 +23,7 @@ import (
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
+	"github.com/coordd/coordd/tokens"
 )
 
 const (
@@ -165,6 +166,8 @@ func (s *Store) tryStart(
 	switch {
 	case err != nil, old.Outcome == runs.Completed && s.cfg.Rules.On(rules.SkipCompleted):
 		return old, job{}, err // a completed key never starts again (O2)
+	case old.Outcome == runs.Evicted:
+		return old, job{}, errEvicted(h.Name, h.Key)
 	case old.Token > h.Token && s.cfg.Rules.On(rules.StartFence):
 		return old, job{}, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: old.Token}
 	}
@@ -189,12 +192,23 @@ func (s *Store) tryStart(
 	} else if unseenFailure(old, o) && s.cfg.Rules.On(rules.RetryWaits) {
 		return old, c.job, nil
 	}
-	if !c.job.exists() { // a first schedule must know that the job has run
-		if err := s.saveJob(ctx, &c.job); err != nil {
-			return old, c.job, err
+	err = s.saveStart(ctx, &c.job, b, next)
+	return next, c.job, err
+}
+
+// saveStart is save for a new attempt of the job j.
+func (s *Store) saveStart(ctx context.Context, j *job, b bucket, r runs.Run) error {
+	if !j.exists() { // a first schedule must know that the job has run
+		if err := s.saveJob(ctx, j); err != nil {
+			return err
 		}
 	}
-	return next, c.job, s.save(ctx, b, next)
+
+	if at := runs.ScheduledTime(r.Key); !at.IsZero() && j.isFrequent(at) {
+		b.evictTimes(at, r.Token, s.cfg.Rules)
+	}
+
+	return s.save(ctx, b, r)
 }
 
 // excluded returns the run to report if an operator has ruled out the start of a key with the record old. Otherwise
@@ -279,7 +293,7 @@ func (s *Store) tryFinish(ctx context.Context, h runs.Holder, attempt uint32, re
 	switch {
 	case err != nil:
 		return r, err
-	case r.Outcome == "" || r.Outcome == runs.Cleared:
+	case r.Attempt == 0 || r.Outcome == runs.Cleared:
 		return r, fmt.Errorf("%w: key %q was cleared, or has no record of a start", notHeld, h.Key)
 	case (r.Token != h.Token || r.Attempt != attempt) && s.cfg.Rules.On(rules.FinishFence):
 		// Only the latest attempt may record a result (O3).
@@ -319,6 +333,9 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (old runs.Run, err
 		}
 		cleared = old // its token and number reject delayed starts and results (O6)
 		cleared.Outcome, cleared.FinishedAt, cleared.ExitCode = runs.Cleared, s.now(), 0
+		if old.Outcome == runs.Evicted {
+			cleared.Token = tokens.Token(b.Evicted.Token)
+		}
 		if !s.cfg.Rules.On(rules.ClearFence) {
 			cleared.Token, cleared.Attempt = 0, 0
 		}

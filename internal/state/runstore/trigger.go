@@ -123,19 +123,44 @@ func (s *Store) checkTrigger(ctx context.Context, req runs.TriggerRequest) (all 
 			return nil, errs.Errorf(leases.ErrInvalid, "the time %s has not come; the latest one is %s",
 				t.Key, runs.ScheduledKey(schedule.Latest(now)))
 		}
-		if c.needsClear(t.Key, runs.Run{}) { // a key that cannot start would block the queue
-			b, err := s.load(ctx, req.Lease, bucketOf(t.Key))
-			if r := b.get(t.Key); err != nil || r.Outcome != runs.Completed && c.needsClear(t.Key, r) {
-				return nil, cmp.Or(err, errNeedsClear(req.Lease, t.Key))
-			}
-		}
 		all = append(all, t)
 	}
 	if all == nil {
 		return nil, errs.Errorf(leases.ErrInvalid,
 			"job %q was not scheduled then; give a date, or a time that coordd job runs lists", req.Lease)
 	}
-	return all, nil
+	return all, s.checkStartable(ctx, req.Lease, c, all)
+}
+
+// checkStartable fails if one of the triggers' times needs a clear. It names the latest, so that the operator knows
+// where a range can begin.
+func (s *Store) checkStartable(ctx context.Context, lease string, c conditions, triggers []runs.Trigger) error {
+	var needed [buckets]bool
+	for _, t := range triggers {
+		needed[bucketOf(t.Key)] = true
+	}
+
+	var loaded [buckets]bucket
+	err := forEach(ctx, buckets, func(ctx context.Context, i int) (err error) {
+		if needed[i] {
+			loaded[i], err = s.load(ctx, lease, i)
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	for _, t := range slices.Backward(triggers) {
+		switch r := loaded[bucketOf(t.Key)].get(t.Key); {
+		case r.Outcome == runs.Evicted:
+			return errEvicted(lease, t.Key)
+		case r.Outcome != runs.Completed && c.needsClear(t.Key, r):
+			return errNeedsClear(lease, t.Key)
+		}
+	}
+
+	return nil
 }
 
 // advanceTriggers removes the job's first trigger if that is done. Each scheduler calls it between its runs.

@@ -215,7 +215,7 @@ type clearedView struct {
 
 func (v clearedView) WriteText(w io.Writer) {
 	what := v.Cleared.String()
-	if v.Cleared.Outcome == runs.Missed { // it may have run before a loss
+	if v.Cleared.Outcome == runs.Missed || v.Cleared.Outcome == runs.Evicted { // it may have run
 		what = fmt.Sprintf("key %q has no record, and may now run once", v.Cleared.Key)
 	}
 	how := "coordd run with --once " + cli.ShellQuote(v.Cleared.Key)

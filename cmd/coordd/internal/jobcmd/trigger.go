@@ -115,7 +115,7 @@ type triggeredKey struct {
 }
 
 func (k *triggeredKey) update(r runs.Run) {
-	if r.Trigger == k.ID {
+	if r.Trigger == k.ID || r.Outcome == runs.Evicted {
 		k.State, k.Run = string(r.Outcome), r
 	} else if r.Outcome == runs.Completed {
 		k.State, k.Run = "already completed", r

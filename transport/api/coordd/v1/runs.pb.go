@@ -35,6 +35,7 @@ const (
 	RunOutcome_RUN_OUTCOME_CLEARED     RunOutcome = 6 // an operator has allowed the key to run again
 	RunOutcome_RUN_OUTCOME_SKIPPED     RunOutcome = 7 // like MISSED, but in a manual pause
 	RunOutcome_RUN_OUTCOME_CANCELED    RunOutcome = 8 // an operator has ended the key's attempts
+	RunOutcome_RUN_OUTCOME_EVICTED     RunOutcome = 9 // an old time of a frequent job, which may have run; it starts only after a clear
 )
 
 // Enum value maps for RunOutcome.
@@ -49,6 +50,7 @@ var (
 		6: "RUN_OUTCOME_CLEARED",
 		7: "RUN_OUTCOME_SKIPPED",
 		8: "RUN_OUTCOME_CANCELED",
+		9: "RUN_OUTCOME_EVICTED",
 	}
 	RunOutcome_value = map[string]int32{
 		"RUN_OUTCOME_UNSPECIFIED": 0,
@@ -60,6 +62,7 @@ var (
 		"RUN_OUTCOME_CLEARED":     6,
 		"RUN_OUTCOME_SKIPPED":     7,
 		"RUN_OUTCOME_CANCELED":    8,
+		"RUN_OUTCOME_EVICTED":     9,
 	}
 )
 
@@ -2491,7 +2494,7 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\x05token\x18\x03 \x01(\x04R\x05token\x12\x0e\n" +
 	"\x02id\x18\x04 \x01(\tR\x02id\",\n" +
 	"\x14ClaimFailureResponse\x12\x14\n" +
-	"\x05first\x18\x01 \x01(\bR\x05first*\xf6\x01\n" +
+	"\x05first\x18\x01 \x01(\bR\x05first*\x8f\x02\n" +
 	"\n" +
 	"RunOutcome\x12\x1b\n" +
 	"\x17RUN_OUTCOME_UNSPECIFIED\x10\x00\x12\x17\n" +
@@ -2502,7 +2505,8 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\x12RUN_OUTCOME_MISSED\x10\x05\x12\x17\n" +
 	"\x13RUN_OUTCOME_CLEARED\x10\x06\x12\x17\n" +
 	"\x13RUN_OUTCOME_SKIPPED\x10\a\x12\x18\n" +
-	"\x14RUN_OUTCOME_CANCELED\x10\b2\xf0\a\n" +
+	"\x14RUN_OUTCOME_CANCELED\x10\b\x12\x17\n" +
+	"\x13RUN_OUTCOME_EVICTED\x10\t2\xf0\a\n" +
 	"\x04Runs\x12C\n" +
 	"\bStartRun\x12\x1a.coordd.v1.StartRunRequest\x1a\x1b.coordd.v1.StartRunResponse\x12F\n" +
 	"\tFinishRun\x12\x1b.coordd.v1.FinishRunRequest\x1a\x1c.coordd.v1.FinishRunResponse\x12C\n" +
