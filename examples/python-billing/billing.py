@@ -33,7 +33,7 @@ def charge(token, date, customer):
 
 def bill(run):
     print(f"billing {run.key}, attempt {run.attempt}, token {run.token}", flush=True)
-    date = run.key[:10]  # the key is the scheduled time, such as 2026-12-25T02:00:00Z
+    date = run.key[:10]  # the key is the scheduled time in UTC, such as 2026-12-25T02:00:00Z
     claim(run.token)
     for customer in sys.argv[1:]:
         run.lease.check()

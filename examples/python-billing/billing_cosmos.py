@@ -49,7 +49,7 @@ def charge(lease, date, customer):
 
 def bill(run):
     print(f"billing {run.key}, attempt {run.attempt}, token {run.token}", flush=True)
-    date = run.key[:10]  # the key is the scheduled time, such as 2026-12-25T02:00:00Z
+    date = run.key[:10]  # the key is the scheduled time in UTC, such as 2026-12-25T02:00:00Z
     for customer in sys.argv[1:]:
         charge(run.lease, date, customer)
 

@@ -50,6 +50,19 @@ type Job struct {
 	Trigger Trigger `json:"-"`
 }
 
+// Location returns the time zone of the job's schedule, or UTC if it has none. It fails if this host lacks that zone.
+func (j Job) Location() (*time.Location, error) {
+	if j.Schedule == "" {
+		return time.UTC, nil
+	}
+
+	s, err := ParseSchedule(j.Schedule)
+	if err != nil {
+		return nil, err
+	}
+	return s.Location(), nil
+}
+
 // Due returns the scheduled time that a start at now counts for, where s is the job's schedule. Until s reaches its
 // first time, that is the last time of the old schedule, so an edit does not repeat a run. It is zero if there is
 // no such time.

@@ -43,6 +43,10 @@ type expression struct {
 // String returns the expression.
 func (s *Schedule) String() string { return s.expr }
 
+// Location returns the time zone of the first expression, which is UTC unless it names another. The job's dates are in
+// this zone, but its keys are in UTC.
+func (s *Schedule) Location() *time.Location { return s.parts[0].zone }
+
 // Warning says why the expression may mean other times than it seems to, and what to write. It is usually empty.
 func (s *Schedule) Warning() string { return s.warning }
 
@@ -175,7 +179,8 @@ func (s *Schedule) Equal(other *Schedule, now time.Time) bool {
 // ScheduledKey returns the key of a scheduled time, such as 2026-12-25T02:00:00Z.
 func ScheduledKey(t time.Time) string { return t.UTC().Format(time.RFC3339) }
 
-// ScheduledTime is the inverse of ScheduledKey. It returns the zero time for any other key.
+// ScheduledTime is the inverse of ScheduledKey. It returns the zero time for any other key. The result is in UTC,
+// so convert it to Schedule.Location before you take its date.
 func ScheduledTime(key string) time.Time {
 	if t, err := time.Parse(time.RFC3339, key); err == nil && ScheduledKey(t) == key {
 		return t

@@ -335,7 +335,7 @@ jobDefaults:
     - -ec
     - |
       cat "$AWS_WEB_IDENTITY_TOKEN_FILE" "$AZURE_FEDERATED_TOKEN_FILE" >/dev/null
-      exec wget -qO- "$SCHEME://$(cat /work/address)/?job=$COORDD_LEASE&time=$COORDD_SCHEDULED_TIME&site=$COORDD_SITE&pod=$HOSTNAME"
+      exec wget -qO- "$SCHEME://$(cat /work/address)/?job=$COORDD_LEASE&time=$COORDD_RUN_KEY&site=$COORDD_SITE&pod=$HOSTNAME"
   envFrom: [{configMapRef: {name: work}}]
   volumes: [{name: work, configMap: {name: work}}]
   volumeMounts: [{name: work, mountPath: /work}]

@@ -1,5 +1,5 @@
-// Package crontab parses a user's crontab, as cronie's crontab(5) describes it. In addition, a comment above each
-// job gives its name and flags:
+// Package crontab parses, checks and converts a user's crontab. It reads commands as Debian's cron does, and CRON_TZ as
+// cronie does. In addition, a comment above each job gives its name and flags:
 //
 //	# coordd: billing --max-attempts 3
 //	0 2 * * * ./bill
@@ -38,59 +38,119 @@ var (
 	nameLine     = regexp.MustCompile(`^#\s*coordd:(.*)`)
 	variableLine = regexp.MustCompile(`^([A-Za-z_][^\s=]*)\s*=\s*(.*)`)
 	jobLine      = regexp.MustCompile(`^(` + expression + `(?:\s*;\s*` + expression + `)*)(?:\s+(.*))?$`)
-	percent      = regexp.MustCompile(`\\.|%`)
+	commandPart  = regexp.MustCompile(`^(?:\\.|[^%])*`)
+	extraField   = regexp.MustCompile(`^[\d*?][-\d*?,/]*$`)
 	word         = regexp.MustCompile(`(?:` + quoted + `|[^\s'"\\])+`)
 	quotedPart   = regexp.MustCompile(quoted)
 	quotedEscape = regexp.MustCompile("\\\\([\"\\\\$`])")
 )
 
+type lineKind int
+
+const (
+	otherKind lineKind = iota // a variable, a plain comment or an empty line
+	nameKind
+	jobKind
+)
+
+// line is a parsed line of a crontab.
+type line struct {
+	number   int
+	text     string // as in the file, with its line ending
+	kind     lineKind
+	words    []string // of a name comment; empty if it is invalid
+	job      Job      // without Name and Flags
+	err      error
+	warnings []string
+}
+
 // Parse calls add for each job in text. It returns all errors, including those from add, as "file:line: cause".
-func Parse(file, text string, add func(Job) error) (problems []error) {
-	report := func(line int, err error) {
+// Warnings are about valid lines that are unlikely to work on this host.
+func Parse(file, text string, add func(Job) error) (warnings []string, problems []error) {
+	report := func(l *line, err error) {
 		if err != nil {
-			problems = append(problems, fmt.Errorf("%s:%d: %w", file, line, err))
+			problems = append(problems, fmt.Errorf("%s:%d: %w", file, l.number, err))
 		}
 	}
-	var (
-		vars     = map[string]string{"SHELL": "/bin/sh"}
-		names    = map[string]int{} // their lines
-		words    []string           // of the last name comment; empty if it is invalid
-		namedAt  int                // its line, until a job uses it
-		errNoJob = errors.New("no job follows this name; remove the comment, or start it with ##")
-	)
-	for i, line := range strings.Split(strings.TrimPrefix(text, "\ufeff"), "\n") {
-		var err error
-		line = strings.TrimSpace(line)
-		if strings.ContainsRune(line, 0) {
-			err = errors.New("the line has a NUL byte; save the file as UTF-8")
-		} else if m := nameLine.FindStringSubmatch(line); m != nil {
-			if namedAt != 0 {
-				report(namedAt, errNoJob)
+	errNoJob := errors.New("no job follows this name; remove the comment, or start it with ##")
+
+	var name *line // until a job uses it
+	for _, l := range parseLines(text) {
+		switch l.kind {
+		case nameKind:
+			if name != nil {
+				report(name, errNoJob)
 			}
-			namedAt = i + 1
-			if words, err = splitWords(m[1]); err == nil && names[words[0]] != 0 {
-				err = fmt.Errorf("line %d already has the name %q; give each job its own", names[words[0]], words[0])
-			} else if err == nil {
-				names[words[0]] = namedAt
+			name = &l
+		case jobKind:
+			if l.err == nil {
+				l.err = addNamed(l.job, name, add)
 			}
-		} else if m := variableLine.FindStringSubmatch(line); m != nil {
-			vars[m[1]], err = parseValue(m[1], m[2])
-		} else if line != "" && line[0] != '#' {
-			var job Job
-			if job, err = parseJob(line, vars); err == nil && namedAt == 0 {
-				err = errors.New(`the job has no name; add a line such as "# coordd: billing" above it`)
-			} else if err == nil && len(words) > 0 {
-				job.Name, job.Flags = words[0], words[1:]
-				err = add(job)
-			}
-			namedAt = 0
+			name = nil
 		}
-		report(i+1, err)
+
+		report(&l, l.err)
+		for _, warning := range l.warnings {
+			warnings = append(warnings, fmt.Sprintf("%s:%d: warning: %s", file, l.number, warning))
+		}
 	}
-	if namedAt != 0 {
-		report(namedAt, errNoJob)
+
+	if name != nil {
+		report(name, errNoJob)
 	}
-	return problems
+	return warnings, problems
+}
+
+func addNamed(job Job, name *line, add func(Job) error) error {
+	if name == nil {
+		return errors.New(`the job has no name; add a line such as "# coordd: billing" above it, or use --convert`)
+	}
+	if len(name.words) == 0 { // the comment has its own error
+		return nil
+	}
+
+	job.Name, job.Flags = name.words[0], name.words[1:]
+	return add(job)
+}
+
+func parseLines(text string) (lines []line) {
+	vars := map[string]string{"SHELL": "/bin/sh"}
+	names := map[string]int{}
+
+	for raw := range strings.Lines(strings.TrimLeft(text, "\ufeff")) {
+		l := line{number: len(lines) + 1, text: raw}
+		trimmed := strings.TrimSpace(raw)
+
+		if strings.ContainsRune(trimmed, 0) {
+			l.err = errors.New("the line has a NUL byte; save the file as UTF-8")
+		} else if m := nameLine.FindStringSubmatch(trimmed); m != nil {
+			l.kind = nameKind
+			l.err = l.parseName(m[1], names)
+		} else if m := variableLine.FindStringSubmatch(trimmed); m != nil {
+			vars[m[1]], l.err = parseValue(m[1], m[2])
+			l.warnings = checkVariable(m[1], vars[m[1]])
+		} else if trimmed != "" && trimmed[0] != '#' {
+			l.kind = jobKind
+			l.err = l.parseJob(trimmed, vars)
+		}
+		lines = append(lines, l)
+	}
+	return lines
+}
+
+// parseName parses a name comment, and adds its line number to names.
+func (l *line) parseName(text string, names map[string]int) (err error) {
+	l.words, err = splitWords(text)
+	if err != nil {
+		return err
+	}
+
+	name := l.words[0]
+	if names[name] != 0 {
+		return fmt.Errorf("line %d already has the name %q; give each job its own", names[name], name)
+	}
+	names[name] = l.number
+	return nil
 }
 
 // splitWords splits a name and its flags as a shell does, but expands nothing.
@@ -128,29 +188,53 @@ func parseValue(name, value string) (string, error) {
 	return value, nil
 }
 
-func parseJob(line string, vars map[string]string) (Job, error) {
-	m := jobLine.FindStringSubmatch(line)
+// parseJob also sets l.job after an error that removing a field would correct, so that Convert can name the job.
+func (l *line) parseJob(text string, vars map[string]string) error {
+	m := jobLine.FindStringSubmatch(text)
 	switch {
 	case m == nil || m[2] == "" || m[2][0] == '%':
-		return Job{}, errors.New(`want NAME=VALUE, or a schedule and a command such as "0 2 * * * ./bill"`)
+		return errors.New(`want NAME=VALUE, or a schedule and a command such as "0 2 * * * ./bill"`)
 	case m[1] == "@reboot":
-		return Job{}, errors.New("@reboot has no times; to keep one copy running, use coordd run --elect")
-	case strings.Fields(m[2])[0] == "root":
-		return Job{}, errors.New("jobs run as the scheduler's user; remove the user field")
+		return errors.New("@reboot has no times; leave it in cron, or keep one copy running with coordd run --elect")
 	}
+
 	job := Job{Schedule: strings.Join(strings.Fields(m[1]), " "), Dir: vars["HOME"]}
 	job.Shell = cmp.Or(vars["SHELL"], "/bin/sh")
 	if zone := vars["CRON_TZ"]; zone != "" {
 		job.Schedule = "CRON_TZ=" + zone + " " + job.Schedule
 	}
-	job.Command, job.Input, _ = strings.Cut(percent.ReplaceAllStringFunc(m[2], func(match string) string {
-		return cmp.Or(map[string]string{"%": "\n", `\%`: "%"}[match], match)
-	}), "\n")
-	if job.Input != "" && !strings.HasSuffix(job.Input, "\n") {
-		job.Input += "\n"
-	}
 	for _, name := range slices.Sorted(maps.Keys(vars)) {
 		job.Env = append(job.Env, name+"="+vars[name])
 	}
-	return job, nil
+
+	var hasPercent bool
+	job.Command, job.Input, hasPercent = splitInput(m[2])
+	l.job = job
+
+	first := strings.Fields(m[2])[0]
+	if extraField.MatchString(first) {
+		return fmt.Errorf("the schedule has an extra field, %q; remove it, because years are not supported", first)
+	}
+	if slices.Contains(commonUsers, first) {
+		return fmt.Errorf("jobs run as the scheduler's user; remove the user field %q", first)
+	}
+
+	if hasPercent {
+		l.warnings = append(l.warnings, `% ends the command and starts its input; write \% for a percent sign`)
+	}
+	l.warnings = append(l.warnings, checkCommand(job.Command, vars["PATH"])...)
+	return nil
+}
+
+// splitInput cuts text at the first unescaped %, and reports whether there is one.
+func splitInput(text string) (command, input string, found bool) {
+	command = commandPart.FindString(text)
+	input, found = strings.CutPrefix(text[len(command):], "%")
+
+	command = strings.NewReplacer(`\\`, `\`, `\%`, "%").Replace(command)
+	input = strings.NewReplacer(`\%`, "%", "%", "\n").Replace(input)
+	if input != "" && !strings.HasSuffix(input, "\n") {
+		input += "\n"
+	}
+	return command, input, found
 }

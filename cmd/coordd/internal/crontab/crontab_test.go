@@ -10,7 +10,7 @@ import (
 
 func parse(t *testing.T, text string) (jobs []Job) {
 	t.Helper()
-	if problems := Parse("f", text, func(j Job) error { jobs = append(jobs, j); return nil }); problems != nil {
+	if _, problems := Parse("f", text, func(j Job) error { jobs = append(jobs, j); return nil }); problems != nil {
 		t.Fatalf("%q: %v", text, problems)
 	}
 	return jobs
@@ -27,7 +27,7 @@ func TestJobLines(t *testing.T) {
 		"0 9 * * *; 30 14 * * * a; b": {"0 9 * * *; 30 14 * * *", "a; b"},
 		`@daily date +\%F '\n'`:       {"@daily", `date +%F '\n'`},
 		`@daily cat%a%%100\%`:         {"@daily", "cat", "a\n\n100%\n"},
-		`@daily echo \\%a%`:           {"@daily", `echo \\`, "a\n"},
+		`@daily echo \\%a%`:           {"@daily", `echo \`, "a\n"},
 	} {
 		j := parse(t, "# coordd: job\n"+line)[0]
 		if got := [3]string{j.Schedule, j.Command, j.Input}; got != want {
@@ -74,6 +74,9 @@ func TestAllErrorsHaveLineNumbers(t *testing.T) {
 		{"@daily a"},
 		{"# coordd: b 'c", "quote"},
 		{"@daily root a", "user field"},
+		{"0 2 * * * www-data php a", "user field"},
+		{"0 0 2 * * * * a", "extra field"},
+		{"0 0 2 ? * MON 2027-2030 a", "extra field"},
 		{`A="`, "quote"},
 		{"export A=b", "NAME=VALUE"},
 		{"A=\x00", "NUL"},
@@ -84,7 +87,7 @@ func TestAllErrorsHaveLineNumbers(t *testing.T) {
 	for _, line := range lines {
 		text += line[0] + "\n"
 	}
-	problems := Parse("f", text, func(Job) error { return errors.New("rejected") })
+	_, problems := Parse("f", text, func(Job) error { return errors.New("rejected") })
 	for i, line := range lines {
 		if line[1] == "" {
 			continue

@@ -23,7 +23,7 @@ func TestCronChecksAFile(t *testing.T) {
 	var view struct{ Jobs []struct{ Next []time.Time } }
 	got := check("CRON_TZ=Asia/Tokyo\n# coordd: a\n@daily true", "-o", "json")
 	noError(t, json.Unmarshal([]byte(got.stdout), &view))
-	if next := view.Jobs[0].Next; len(next) != 3 || next[0].Hour() != 15 || next[2].Sub(next[0]) != 48*time.Hour {
+	if next := view.Jobs[0].Next; len(next) != 3 || next[0].UTC().Hour() != 15 || next[2].Sub(next[0]) != 48*time.Hour {
 		t.Errorf("got %v, want three midnights in Tokyo", next)
 	}
 	if got := check("TZ=Asia/Tokyo\n# coordd: a\n@daily true"); !strings.Contains(got.stderr, "CRON_TZ=") {
@@ -114,4 +114,32 @@ func TestLastFailureExplainsItself(t *testing.T) {
 			t.Errorf("%s: got %+v, %v, want %q and %d bytes", name, got, err, test.reason, len(want))
 		}
 	}
+}
+
+func TestJobDatesAreInItsZone(t *testing.T) {
+	integration(t, light)
+	setenv(t, "COORDD_ADDR", devCluster(t))
+	const show = "echo at $COORDD_SCHEDULED_TIME"
+	p := launch(t, "cron", "bill", "CRON_TZ=Asia/Tokyo @daily", "--on-success", show+" hook", "--", "sh", "-c", show)
+
+	day := time.Now().AddDate(0, 0, -3)
+	date := day.Format(time.DateOnly)
+	local := "at " + date + "T00:00:00+09:00"
+	key := day.AddDate(0, 0, -1).Format(time.DateOnly) + "T15:00:00Z"
+	eventually(t, changeTimeout, "the day runs", func() bool {
+		return command(t, "job", "trigger", "bill", "--time", date, "--wait").code == 0
+	})
+	p.waitOutput(local+"\n", changeTimeout)
+	p.waitOutput(local+" hook", changeTimeout)
+
+	expect := func(want string, args ...string) {
+		t.Helper()
+		if got := command(t, args...); got.code != 0 || !strings.Contains(got.stdout, want) {
+			t.Errorf("%v: got %+v, want %q", args, got, want)
+		}
+	}
+	expect("T00:00:00+09:00", "job", "list")
+	expect(key+day.Format(" (Jan 2")+" 00:00 JST)", "job", "runs", "bill", date)
+	expect(key, "job", "clear", "bill", date)
+	expect(local, "run", "bill", "--once", key, "--wait", "1m", "--", "sh", "-c", show)
 }

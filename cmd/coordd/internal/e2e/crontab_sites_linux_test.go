@@ -126,7 +126,8 @@ func (c *crontabSites) useControls(round int) {
 	skipped := time.Now().Add(4 * time.Second).Truncate(3 * time.Second)
 	c.job("trigger", "canceled")
 	c.job("trigger", "failing")
-	day := func(n int) string { return runs.ScheduledKey(c.daily.AddDate(0, 0, n-3*round)) }
+	tokyo := time.FixedZone("JST", 9*60*60)
+	day := func(n int) string { return c.daily.In(tokyo).AddDate(0, 0, n-3*round).Format(time.RFC3339) }
 	c.job("trigger", "zoned", "--time", day(1))
 	c.job("trigger", "zoned", "--from", day(0), "--to", day(2), "--wait")
 	var got []string

@@ -44,7 +44,10 @@ continues; coordd job cancel stops it. A second pause replaces the end and the r
 			}
 			return printChange(cmd, &op, checkShow, func(ctx context.Context, b runs.Backend) (cli.Document, error) {
 				p, err := b.Pause(ctx, args[0], length, reason)
-				return pausedView{p}, err
+				if err != nil {
+					return nil, err
+				}
+				return pausedView{p, lookUpFormat(ctx, b, args[0])}, nil
 			})
 		},
 	}
@@ -55,9 +58,11 @@ continues; coordd job cancel stops it. A second pause replaces the end and the r
 
 type pausedView struct {
 	Pause runs.Pause `json:"pause"`
+
+	format timeFormat
 }
 
-func (v pausedView) WriteText(w io.Writer) { writePause(w, v.Pause) }
+func (v pausedView) WriteText(w io.Writer) { writePause(w, v.Pause, v.format) }
 
 func newCancel() *cobra.Command {
 	var op cli.ClientCall
@@ -72,21 +77,29 @@ Later scheduled times still run; coordd job pause skips them.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return printChange(cmd, &op, checkShow, func(ctx context.Context, b runs.Backend) (cli.Document, error) {
 				c, err := b.Cancel(ctx, args[0])
-				return canceledView(c), err
+				if err != nil {
+					return nil, err
+				}
+				return canceledView{c, lookUpFormat(ctx, b, args[0])}, nil
 			})
 		},
 	})
 }
 
-type canceledView runs.Cancellation
+type canceledView struct {
+	runs.Cancellation
+
+	format timeFormat
+}
 
 func (v canceledView) WriteText(w io.Writer) {
+	local := v.format.localTime(v.Run.Key)
 	switch {
 	case v.Stopping:
-		fmt.Fprintf(w, "canceled key %q; %s stops at its next renewal\n",
-			v.Run.Key, cli.Printable(v.Run.Owner.String()))
+		fmt.Fprintf(w, "canceled key %q%s; %s stops at its next renewal\n",
+			v.Run.Key, local, cli.Printable(v.Run.Owner.String()))
 	case v.Run.Key != "":
-		fmt.Fprintf(w, "canceled key %q, which was not running; no site retries it\n", v.Run.Key)
+		fmt.Fprintf(w, "canceled key %q%s, which was not running; no site retries it\n", v.Run.Key, local)
 	default:
 		fmt.Fprintln(w, "no attempt to cancel")
 	}
@@ -196,14 +209,24 @@ func newClear() *cobra.Command {
 		Long: `Records KEY as cleared, so that it can run as a first attempt. This starts nothing:
 use coordd job trigger --time for a scheduled time, or else coordd run --once.
 It fails while the key is running. After a loss of records, it also lets a scheduled
-time from before the loss run.`,
+time from before the loss run.
+
+For a scheduled job, KEY may be a date with one scheduled time, in the job's time zone.`,
 		Example: "  coordd job clear billing 2026-12-25",
 		Args:    cobra.ExactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			const advice = "clear it again, unless coordd job runs shows a later run"
 			return printChange(cmd, &op, advice, func(ctx context.Context, b runs.Backend) (cli.Document, error) {
-				cleared, err := b.Clear(ctx, args[0], args[1])
-				return clearedView{cleared}, err
+				key, err := resolveKey(ctx, b, args[0], args[1])
+				if err != nil {
+					return nil, err
+				}
+
+				cleared, err := b.Clear(ctx, args[0], key)
+				if err != nil {
+					return nil, err
+				}
+				return clearedView{cleared, lookUpFormat(ctx, b, args[0])}, nil
 			})
 		},
 	})
@@ -211,6 +234,8 @@ time from before the loss run.`,
 
 type clearedView struct {
 	Cleared runs.Run `json:"cleared"`
+
+	format timeFormat
 }
 
 func (v clearedView) WriteText(w io.Writer) {
@@ -222,7 +247,7 @@ func (v clearedView) WriteText(w io.Writer) {
 	if !runs.ScheduledTime(v.Cleared.Key).IsZero() {
 		how = "coordd job trigger with --time " + v.Cleared.Key
 	}
-	fmt.Fprintf(w, "cleared: %s\nto run it now, use %s\n", what, how)
+	fmt.Fprintf(w, "cleared%s: %s\nto run it now, use %s\n", v.format.localTime(v.Cleared.Key), what, how)
 }
 
 // printChange makes an operator's change and prints its result. After an unknown outcome it gives the advice, because

@@ -94,13 +94,15 @@ type jobView struct {
 	runs.JobDetails
 	State    runs.State `json:"state"`
 	Problems []string   `json:"problems"`
+
+	format timeFormat
 }
 
 // viewJob takes the pause of all jobs.
 func viewJob(j runs.JobDetails, all runs.Pause) jobView {
 	effective := j.Job
 	effective.Pause = cmp.Or(all, j.Pause)
-	return jobView{j, effective.State(), append([]string{}, effective.Problems()...)}
+	return jobView{j, effective.State(), append([]string{}, effective.Problems()...), formatFor(j.Job)}
 }
 
 func (j jobView) stateText() string {
@@ -111,29 +113,30 @@ func (j jobView) stateText() string {
 }
 
 func (j jobView) WriteText(w io.Writer) {
-	queued := join(j.Triggers[:min(len(j.Triggers), 3)], func(t runs.Trigger) string { return t.Key })
+	queued := join(j.Triggers[:min(len(j.Triggers), 3)], func(t runs.Trigger) string { return j.format.key(t.Key) })
 	if len(j.Triggers) > 3 {
 		queued += fmt.Sprintf(" and %d more", len(j.Triggers)-3)
 	}
+	next := join(j.Next, func(t time.Time) string { return j.format.time(t, "") })
 	cli.WriteFields(w, "job", j.Lease, "state", j.stateText(), "problems", strings.Join(j.Problems, "; "),
-		"schedule", j.Schedule, "next", join(j.Next, runs.ScheduledKey), "triggered", queued,
-		"last success", formatTime(j.LastSuccess, "never"), "warning", strings.Join(j.Warnings, "; "))
-	writePause(w, j.Pause)
+		"schedule", j.Schedule, "next", next, "triggered", queued,
+		"last success", j.format.time(j.LastSuccess, "never"), "warning", strings.Join(j.Warnings, "; "))
+	writePause(w, j.Pause, j.format)
 	if len(j.Sites) > 0 {
 		fmt.Fprintln(w)
 		cli.WriteTable(w, "SITE\tSTATE\tLAST CALL\tSCHEDULERS", j.Sites, func(s runs.Site) []string {
 			return []string{
-				cmp.Or(s.Name, "-"), siteState(s), formatTime(s.LastCall, "-"),
+				cmp.Or(s.Name, "-"), siteState(s), j.format.time(s.LastCall, "-"),
 				cmp.Or(join(s.Schedulers, leases.Owner.String), "-"),
 			}
 		})
 	}
 	fmt.Fprintln(w)
-	runsView{Runs: j.Recent}.WriteText(w)
+	runsView{Runs: j.Recent, format: j.format}.WriteText(w)
 	if f := j.LastFailure; f.Run.Key != "" {
 		fmt.Fprintln(w)
-		cli.WriteFields(w, "last failure", describeAttempt(f.Run), "started", formatTime(f.Run.StartedAt, ""),
-			"reason", f.Reason)
+		cli.WriteFields(w, "last failure", describeAttempt(f.Run, j.format),
+			"started", j.format.time(f.Run.StartedAt, ""), "reason", f.Reason)
 		for line := range strings.Lines(f.Output) { // the prefix keeps it from posing as this command's output
 			fmt.Fprintln(w, "  |", cli.Printable(strings.ReplaceAll(strings.TrimSuffix(line, "\n"), "\t", "    ")))
 		}
@@ -165,7 +168,7 @@ type jobsView struct {
 }
 
 func (v jobsView) WriteText(w io.Writer) {
-	defer writePause(w, v.Pause)
+	defer writePause(w, v.Pause, timeFormat{})
 	if len(v.Jobs) == 0 {
 		fmt.Fprintln(w, "no jobs found; start one with coordd cron, or coordd run with --schedule or --once")
 		return
@@ -176,7 +179,7 @@ func (v jobsView) WriteText(w io.Writer) {
 			fmt.Fprintln(w, problems)
 		}
 		if j.Pause.Manual { // any other pause is a problem
-			writePause(w, j.Pause)
+			writePause(w, j.Pause, j.format)
 		}
 		for _, warning := range j.Warnings {
 			fmt.Fprintln(w, "warning:", warning)
@@ -184,12 +187,12 @@ func (v jobsView) WriteText(w io.Writer) {
 	}
 }
 
-func writePause(w io.Writer, p runs.Pause) {
+func writePause(w io.Writer, p runs.Pause, format timeFormat) {
 	if p.Manual {
-		fmt.Fprintf(w, "job %q is paused from %s until %s: %s\n", p.Lease, formatTime(p.Since, ""),
-			formatTime(p.Until, "coordd job resume"), cli.Printable(p.Reason))
+		fmt.Fprintf(w, "job %q is paused from %s until %s: %s\n", p.Lease, format.time(p.Since, ""),
+			format.time(p.Until, "coordd job resume"), cli.Printable(p.Reason))
 	} else if err := p.Err(); err != nil {
-		fmt.Fprintf(w, "since %s, %v\n", formatTime(p.Since, "an unknown time"), err)
+		fmt.Fprintf(w, "since %s, %v\n", format.time(p.Since, "an unknown time"), err)
 	}
 }
 
@@ -207,20 +210,13 @@ func (v jobsView) row(j jobView) []string {
 	}
 	sites := join(j.Sites, func(s runs.Site) string { return strings.TrimSpace(s.Name + " " + siteState(s)) })
 	return []string{
-		j.Lease, j.stateText(), cmp.Or(j.Schedule, "-"), cmp.Or(sites, "-"), last.Key, describeOutcome(last),
-		formatTime(j.LastSuccess, "never"), formatTime(j.NextDue, "-"),
+		j.Lease, j.stateText(), cmp.Or(j.Schedule, "-"), cmp.Or(sites, "-"), j.format.key(last.Key),
+		describeOutcome(last), j.format.time(j.LastSuccess, "never"), j.format.time(j.NextDue, "-"),
 	}
 }
 
-func formatTime(t time.Time, zero string) string {
-	if t.IsZero() {
-		return zero
-	}
-	return t.UTC().Format(time.RFC3339)
-}
-
-func describeAttempt(r runs.Run) string {
-	return fmt.Sprintf("%s: %s, attempt %d by %v", r.Key, describeOutcome(r), r.Attempt, r.Owner)
+func describeAttempt(r runs.Run, format timeFormat) string {
+	return fmt.Sprintf("%s: %s, attempt %d by %v", format.key(r.Key), describeOutcome(r), r.Attempt, r.Owner)
 }
 
 func describeOutcome(r runs.Run) string {

@@ -7,7 +7,6 @@ import (
 	"io"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -29,7 +28,8 @@ func NewJob() *cobra.Command {
 		Use:   "job COMMAND",
 		Short: "Show and control jobs",
 		Long: `A job is a name that coordd cron runs, or coordd run with --schedule or --once. The
-controls apply to all sites, and coordd events shows who used them. Times are in UTC.`,
+controls apply to all sites, and coordd events shows who used them.
+Dates and times are in the time zone of the job's schedule. Keys and JSON are in UTC.`,
 		Example: `  coordd job list
   coordd job show billing
   coordd job trigger billing --wait`,
@@ -46,7 +46,7 @@ func newRuns() *cobra.Command {
 		Use:   "runs JOB [KEY]",
 		Short: "List a job's runs",
 		Long: `Lists the latest attempt for each key of JOB, and the scheduled times that it missed.
-A date as KEY selects the scheduled times of that day, in UTC.`,
+A date as KEY selects the scheduled times of that day, in the job's time zone.`,
 		Example: `  coordd job runs billing
   coordd job runs billing 2026-12-25 -o json`,
 		Args: cobra.RangeArgs(1, 2),
@@ -54,14 +54,7 @@ A date as KEY selects the scheduled times of that day, in UTC.`,
 			if limit < 0 {
 				return cli.Usagef("invalid --limit %d: want 1 or more, or 0 for all", limit)
 			}
-			key := cli.OptionalArg(args[1:])
-			view, err := listRuns(cmd.Context(), &op.ClientFlags, runs.ListRequest{Lease: args[0], Key: key}, limit)
-			if _, notDate := time.Parse(time.DateOnly, key); err == nil && notDate == nil && len(view.Runs) == 0 {
-				view, err = listRuns(cmd.Context(), &op.ClientFlags, runs.ListRequest{Lease: args[0]}, 0)
-				view.Runs = slices.DeleteFunc(view.Runs, func(r runs.Run) bool {
-					return !strings.HasPrefix(r.Key, key)
-				})
-			}
+			view, err := selectRuns(cmd.Context(), &op.ClientFlags, args[0], cli.OptionalArg(args[1:]), limit)
 			if err != nil {
 				return err
 			}
@@ -71,6 +64,35 @@ A date as KEY selects the scheduled times of that day, in UTC.`,
 	cmd.Flags().IntVar(&limit, "limit", runs.MaxRecent,
 		"maximum number of runs, or 0 for all; more than the default is slow")
 	return op.Register(cmd)
+}
+
+// selectRuns lists all runs if key is empty. A key without a record may be a date, or a time with an offset.
+func selectRuns(ctx context.Context, conn *cli.ClientFlags, name, key string, limit int) (runsView, error) {
+	view, err := listRuns(ctx, conn, runs.ListRequest{Lease: name, Key: key}, limit)
+	if err != nil {
+		return view, err
+	}
+
+	job, err := readJob(ctx, conn, name)
+	if err != nil {
+		return view, err
+	}
+	zone, err := job.Location()
+	if err != nil {
+		return view, err
+	}
+
+	var when timeArg
+	if len(view.Runs) == 0 && runs.ScheduledTime(key).IsZero() && when.Set(key) == nil {
+		first, last := when.bounds(zone)
+		view, err = listRuns(ctx, conn, runs.ListRequest{Lease: name}, 0)
+		view.Runs = slices.DeleteFunc(view.Runs, func(r runs.Run) bool {
+			at := runs.ScheduledTime(r.Key)
+			return at.Before(first) || at.After(last)
+		})
+	}
+	view.format = timeFormat{zone}
+	return view, err
 }
 
 // listRuns reads pages until it has limit runs, or all if limit is 0.
@@ -102,10 +124,12 @@ type runsView struct {
 	Runs  []runs.Run `json:"runs"`
 	More  bool       `json:"more"`
 	Pause runs.Pause `json:"pause,omitzero"`
+
+	format timeFormat
 }
 
 func (v runsView) WriteText(w io.Writer) {
-	defer writePause(w, v.Pause)
+	defer writePause(w, v.Pause, v.format)
 	if len(v.Runs) == 0 {
 		fmt.Fprintln(w, "no runs are recorded")
 		return
@@ -113,7 +137,7 @@ func (v runsView) WriteText(w io.Writer) {
 	cli.WriteTable(w, "KEY\tOUTCOME\tATTEMPT\tSTARTED\tTOOK\tTOKEN\tHOLDER", v.Runs, func(r runs.Run) []string {
 		took := "-"
 		if r.Attempt == 0 {
-			return []string{r.Key, describeOutcome(r), "-", "-", "-", "-", "-"}
+			return []string{v.format.key(r.Key), describeOutcome(r), "-", "-", "-", "-", "-"}
 		}
 		if !r.FinishedAt.IsZero() && r.Outcome != runs.Cleared {
 			took = max(r.FinishedAt.Sub(r.StartedAt), 0).Round(100 * time.Millisecond).String()
@@ -121,8 +145,8 @@ func (v runsView) WriteText(w io.Writer) {
 			took = max(time.Since(r.StartedAt), 0).Round(time.Second).String() + " so far"
 		}
 		return []string{
-			r.Key, describeOutcome(r), strconv.Itoa(int(r.Attempt)), formatTime(r.StartedAt, "-"), took,
-			r.Token.String(), r.Owner.String(),
+			v.format.key(r.Key), describeOutcome(r), strconv.Itoa(int(r.Attempt)), v.format.time(r.StartedAt, "-"),
+			took, r.Token.String(), r.Owner.String(),
 		}
 	})
 	if v.More {

@@ -3,7 +3,6 @@ package jobcmd
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -22,27 +21,10 @@ const (
 	maxLookups   = 8 // at once
 )
 
-// timeFlag is a time, or the first and last second of a day.
-type timeFlag struct{ first, last time.Time }
-
-func (f *timeFlag) String() string { return formatTime(f.first, "") }
-func (f *timeFlag) Type() string   { return "time" }
-
-func (f *timeFlag) Set(s string) error {
-	if day, err := time.Parse(time.DateOnly, s); err == nil && day.Unix() > 0 {
-		f.first, f.last = day, day.Add(24*time.Hour-time.Second)
-	} else if at, err := time.Parse(time.RFC3339, s); err == nil && at.Unix() > 0 { // the API takes 0 as unset
-		f.first, f.last = at, at
-	} else {
-		return errors.New("want a time such as 2026-12-25T02:00:00Z, or a date")
-	}
-	return nil
-}
-
 func newTrigger() *cobra.Command {
 	var (
 		op           cli.ClientCall
-		at, from, to timeFlag
+		at, from, to timeArg
 		wait         bool
 	)
 	cmd := &cobra.Command{
@@ -50,22 +32,16 @@ func newTrigger() *cobra.Command {
 		Short: "Run a job now, or run past scheduled times",
 		Long: `Asks a coordd cron that schedules JOB for an extra run. With --time, or --from and
 --to, it runs those scheduled times in order, except for completed ones. A date means
-that whole day in UTC. An accepted request survives the loss of a site.`,
+that whole day in the job's time zone. An accepted request survives the loss of a site.`,
 		Example: `  coordd job trigger billing --wait
   coordd job trigger billing --time 2026-12-25T02:00:00Z
   coordd job trigger billing --from 2026-12-20 --to 2026-12-24`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if from.first.IsZero() != to.first.IsZero() || !at.first.IsZero() && !from.first.IsZero() {
+			if from.at.IsZero() != to.at.IsZero() || !at.at.IsZero() && !from.at.IsZero() {
 				return cli.Usagef("use either --time, or both --from and --to")
 			}
-			req := runs.TriggerRequest{
-				Lease: args[0], ID: runs.NewTriggerID(), From: cmp.Or(at, from).first, To: cmp.Or(at, to).last,
-			}
-			if err := req.Validate(); err != nil {
-				return err
-			}
-			return trigger(cmd, &op, req, wait)
+			return trigger(cmd, &op, args[0], cmp.Or(at, from), cmp.Or(at, to), wait)
 		},
 	}
 	cmd.Flags().Var(&at, "time", "scheduled time to run")
@@ -75,7 +51,28 @@ that whole day in UTC. An accepted request survives the loss of a site.`,
 	return op.Register(withoutEnv(cmd))
 }
 
-func trigger(cmd *cobra.Command, op *cli.ClientCall, req runs.TriggerRequest, wait bool) error {
+func trigger(cmd *cobra.Command, op *cli.ClientCall, name string, from, to timeArg, wait bool) error {
+	req := runs.TriggerRequest{Lease: name, ID: runs.NewTriggerID()}
+	if from.isDate == to.isDate { // otherwise their order depends on the zone
+		req.From, req.To = from.at, to.at
+	}
+	if err := req.Validate(); err != nil {
+		return err
+	}
+
+	zone := time.UTC
+	if !from.at.IsZero() {
+		job, err := readJob(cmd.Context(), &op.ClientFlags, name)
+		if err != nil {
+			return err
+		}
+		if zone, err = job.Location(); err != nil {
+			return err
+		}
+	}
+	req.From, _ = from.bounds(zone)
+	_, req.To = to.bounds(zone)
+
 	conn, err := op.Dial()
 	if err != nil {
 		return err
@@ -95,6 +92,7 @@ func trigger(cmd *cobra.Command, op *cli.ClientCall, req runs.TriggerRequest, wa
 		return err
 	}
 	w := triggerWatcher{backend: conn.Runs(), job: req.Lease, timeout: op.Timeout, stderr: cmd.ErrOrStderr()}
+	w.format = timeFormat{zone}
 	view := triggerView{Job: req.Lease, Keys: w.lookUp(ctx, queued)}
 	if wait {
 		err = w.wait(ctx, view.Keys, pollInterval)
@@ -112,6 +110,8 @@ type triggeredKey struct {
 	runs.Trigger
 	State string   `json:"state"`        // "queued", "already completed" or an outcome
 	Run   runs.Run `json:"run,omitzero"` // unset while the key has only earlier, unsuccessful attempts
+
+	format timeFormat
 }
 
 func (k *triggeredKey) update(r runs.Run) {
@@ -124,9 +124,9 @@ func (k *triggeredKey) update(r runs.Run) {
 
 func (k triggeredKey) String() string {
 	if k.Run.Trigger != k.ID {
-		return k.Key + ": " + k.State
+		return k.format.key(k.Key) + ": " + k.State
 	}
-	return cli.Printable(describeAttempt(k.Run))
+	return cli.Printable(describeAttempt(k.Run, k.format))
 }
 
 func (v triggerView) WriteText(w io.Writer) {
@@ -141,6 +141,7 @@ type triggerWatcher struct {
 	job     string
 	timeout time.Duration // of each poll
 	stderr  io.Writer
+	format  timeFormat
 }
 
 func (w triggerWatcher) read(ctx context.Context, key string) (runs.Run, error) {
@@ -156,7 +157,7 @@ func (w triggerWatcher) lookUp(ctx context.Context, queued []runs.Trigger) []tri
 	var g errgroup.Group
 	g.SetLimit(maxLookups)
 	for i, t := range queued {
-		keys[i] = triggeredKey{Trigger: t, State: "queued"}
+		keys[i] = triggeredKey{Trigger: t, State: "queued", format: w.format}
 		g.Go(func() error {
 			r, err := w.read(ctx, t.Key)
 			keys[i].update(r)

@@ -14,28 +14,58 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/crontab"
-	"github.com/coordd/coordd/leases/runs"
 )
 
 // cronFile makes schedulers from the crontab in --file.
 type cronFile struct {
 	path     string
+	stdin    io.Reader // for the path -
 	output   cli.Output
 	flags    *pflag.FlagSet // of the command line
 	defaults *cronOptions   // their values
 }
 
-// load returns a scheduler for each job, in the file's order. It prints each bad line to stderr.
-func (f *cronFile) load(stderr io.Writer) (all []*cronJob, _ error) {
-	text, err := os.ReadFile(f.path)
+// execute runs, checks or converts the file.
+func (f *cronFile) execute(cmd *cobra.Command, check, convert bool) error {
+	f.stdin = cmd.InOrStdin()
+
+	switch {
+	case check && convert:
+		return cli.Usagef("--check and --convert are mutually exclusive; convert the file, and then check the result")
+	case check:
+		return f.check(cmd)
+	case convert:
+		return f.convert(cmd)
+	case f.path == "-":
+		return cli.Usagef("a scheduler cannot reload stdin; give --file a path")
+	}
+	return f.run(cmd)
+}
+
+func (f *cronFile) read() (text []byte, err error) {
+	if f.path == "-" {
+		text, err = io.ReadAll(f.stdin)
+	} else {
+		text, err = os.ReadFile(f.path)
+	}
+
 	if err != nil {
 		return nil, cli.Usagef("--file %s: %w", f.path, cli.WithoutPath(err))
+	}
+	return text, nil
+}
+
+// load returns a scheduler for each job, in the file's order. It prints each bad line to stderr.
+func (f *cronFile) load(stderr io.Writer) (all []*cronJob, _ error) {
+	text, err := f.read()
+	if err != nil {
+		return nil, err
 	}
 	daily, err := f.newScheduler(crontab.Job{Name: "any", Schedule: "@daily"})
 	if err != nil { // the command line is at fault
 		return nil, err
 	}
-	problems := crontab.Parse(f.path, string(text), func(entry crontab.Job) error {
+	warnings, problems := crontab.Parse(f.path, string(text), func(entry crontab.Job) error {
 		s, err := f.newScheduler(entry)
 		if err != nil {
 			return fmt.Errorf("job %s: %w", entry.Name, err)
@@ -46,6 +76,9 @@ func (f *cronFile) load(stderr io.Writer) (all []*cronJob, _ error) {
 		all = append(all, s)
 		return nil
 	})
+	for _, warning := range warnings {
+		fmt.Fprintln(stderr, "coordd:", warning)
+	}
 	for _, problem := range problems {
 		fmt.Fprintln(stderr, "coordd:", cli.OneLine(problem))
 	}
@@ -130,7 +163,7 @@ func (f *cronFile) check(cmd *cobra.Command) error {
 	for _, s := range all {
 		j := checkedJob{s.name, s.entry.Schedule, nil, s.entry.Command, s.entry.Input, s.schedule.Warning()}
 		for at := s.schedule.Next(time.Now()); len(j.Next) < 3; at = s.schedule.Next(at) {
-			j.Next = append(j.Next, runs.ScheduledKey(at))
+			j.Next = append(j.Next, at.In(s.schedule.Location()).Format(time.RFC3339))
 		}
 		view.Jobs = append(view.Jobs, j)
 	}

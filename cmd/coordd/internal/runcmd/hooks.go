@@ -50,15 +50,16 @@ func (j *cronJob) runHook(command string, e scheduler.Event) error {
 	}
 
 	r := e.Run
+	zone := j.schedule.Location()
 	timeout := j.policy.HookTimeout
 	tree, err := j.startTree(supervisor.Command{
 		Path: shell, Args: []string{shell, "-c", command}, Detach: true,
-		Env: append(slices.Concat(os.Environ(), *j.hookEnv.Load(), runEnv(r, e.TriggeredAt)),
+		Env: append(slices.Concat(os.Environ(), *j.hookEnv.Load(), runEnv(r, e.TriggeredAt, zone)),
 			"COORDD_LEASE="+j.name,
 			"COORDD_RUN_OUTCOME="+string(r.Outcome),
 			"COORDD_RUN_EXIT_CODE="+fmt.Sprint(r.ExitCode),
 			"COORDD_RUN_SITE="+r.Owner.Site,
-			"COORDD_RUN_MESSAGE="+hookMessage(j.name, r)),
+			"COORDD_RUN_MESSAGE="+hookMessage(j.name, r, zone)),
 		Limits:   supervisor.Limits{MaxRuntime: timeout, Linger: timeout, Grace: time.Second},
 		Deadline: j.now().Add(2*timeout + time.Minute),
 	}, nil)
@@ -76,12 +77,17 @@ func (j *cronJob) runHook(command string, e scheduler.Event) error {
 	return nil
 }
 
-func hookMessage(name string, r runs.Run) string {
+func hookMessage(name string, r runs.Run, zone *time.Location) string {
+	key := r.Key
+	if at := runs.ScheduledTime(key); !at.IsZero() {
+		key = at.In(zone).Format(time.RFC3339)
+	}
+
 	switch r.Outcome {
 	case runs.Failed:
-		return fmt.Sprintf("%s gave up on %s: attempt %d failed with exit code %d", name, r.Key, r.Attempt, r.ExitCode)
+		return fmt.Sprintf("%s gave up on %s: attempt %d failed with exit code %d", name, key, r.Attempt, r.ExitCode)
 	case runs.Interrupted:
-		return fmt.Sprintf("%s gave up on %s: attempt %d was interrupted", name, r.Key, r.Attempt)
+		return fmt.Sprintf("%s gave up on %s: attempt %d was interrupted", name, key, r.Attempt)
 	}
-	return fmt.Sprintf("%s %s %s", name, r.Outcome, r.Key)
+	return fmt.Sprintf("%s %s %s", name, r.Outcome, key)
 }

@@ -54,9 +54,10 @@ type job struct {
 	signals chan os.Signal
 	retire  chan syscall.Signal // see retired
 	drain   drainState
-	disk    diskCalls // a saver uses it while there is one
-	attempt runs.Run  // with --once
-	waitEnd time.Time // when --wait ends for the current term
+	disk    diskCalls      // a saver uses it while there is one
+	attempt runs.Run       // with --once
+	zone    *time.Location // of that attempt's time
+	waitEnd time.Time      // when --wait ends for the current term
 	// startAttempt, if set, replaces Client.StartRun.
 	startAttempt func(context.Context, *client.Client, *client.Lease) (runs.Run, bool, error)
 	backend      leases.Backend // nil without a connection of its own

@@ -117,6 +117,9 @@ func (j *job) startRun(c *client.Client, lease *client.Lease) (execute bool, err
 	}
 	ctx, cancel := j.withWait(lease.Context())
 	defer cancel()
+	if j.zone, err = j.findZone(ctx, c); err != nil {
+		return false, err
+	}
 	err = j.callBeforeStart(ctx, func(ctx context.Context) (err error) {
 		if j.startAttempt != nil {
 			j.attempt, execute, err = j.startAttempt(ctx, c, lease)
@@ -148,18 +151,18 @@ func (j *job) onceEnv() []string {
 	if j.once.key == "" {
 		return nil
 	}
-	return runEnv(j.attempt, j.once.trigger.At)
+	return runEnv(j.attempt, j.once.trigger.At, j.zone)
 }
 
 // runEnv returns the variables that describe r. If its key is not a time, triggered stands for one unless it is zero.
-func runEnv(r runs.Run, triggered time.Time) []string {
+func runEnv(r runs.Run, triggered time.Time, zone *time.Location) []string {
 	env := []string{
 		"COORDD_RUN_KEY=" + r.Key,
 		"COORDD_RUN_ATTEMPT=" + strconv.FormatUint(uint64(r.Attempt), 10),
 		"COORDD_RUN_PREVIOUS=" + string(r.Previous),
 	}
 	if at := cmp.Or(runs.ScheduledTime(r.Key), triggered); !at.IsZero() { // also when --once repeats a missed time
-		env = append(env, "COORDD_SCHEDULED_TIME="+runs.ScheduledKey(at))
+		env = append(env, "COORDD_SCHEDULED_TIME="+at.In(zone).Format(time.RFC3339))
 	}
 	return env
 }

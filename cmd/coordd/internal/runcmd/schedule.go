@@ -2,6 +2,7 @@ package runcmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"sync"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
 
@@ -89,6 +91,33 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 	}
 	j.wait = cli.WaitFlag(max(time.Until(j.waitEnd).Round(time.Second), 0))
 	return j.term(ctx, c).err
+}
+
+// findZone returns the job's time zone. If --once repeats a scheduled time, only the cluster knows the schedule.
+func (j *job) findZone(ctx context.Context, c *client.Client) (*time.Location, error) {
+	if j.schedule.Schedule != nil {
+		return j.schedule.Location(), nil
+	}
+	if runs.ScheduledTime(j.once.key).IsZero() {
+		return time.UTC, nil
+	}
+
+	records, err := c.Runs()
+	if err != nil {
+		return nil, err
+	}
+
+	var listed runs.JobDetails
+	err = j.callBeforeStart(ctx, func(ctx context.Context) error {
+		return cli.Retry(ctx, j.conn.Timeout, "--timeout", func(ctx context.Context) (err error) {
+			listed, err = records.GetJob(ctx, j.name)
+			return err
+		})
+	})
+	if err != nil && !errors.Is(err, leases.ErrInvalid) { // a new job is not listed
+		return nil, err
+	}
+	return listed.Location()
 }
 
 // warnIfScheduled warns if a run without a key uses the name of a scheduled job. Such a run does not need the arbiter,

@@ -393,12 +393,32 @@ const siteBadge = s => el(`span.badge.${s.live ? "good" : "bad"}`, s.name || "un
 const jobLink = name => keyed(name, Object.assign(el("a", name), { href: `#job=${encodeURIComponent(name).replaceAll("%2F", "/")}` }));
 const jobSchedule = j => j.schedule ? el("small", el("code", j.schedule), !/^(CRON_)?TZ=/.test(j.schedule) && " UTC") : el("small", "no schedule");
 
-function runFacts(r) {
+// jobTime formats a time in the zone of the job's schedule, as coordd job does.
+const zoneFormats = new Map();
+function jobTime(j, ms) {
+  const timeZone = /^(?:CRON_)?TZ=(\S+)/.exec(j.schedule)?.[1] ?? "UTC";
+  try {
+    if (!zoneFormats.has(timeZone)) zoneFormats.set(timeZone, new Intl.DateTimeFormat("en", { timeZone, timeZoneName: "longOffset" }));
+  } catch {
+    return dateTime(ms); // the browser lacks the zone
+  }
+  const offset = /[+-]\d\d:\d\d/.exec(zoneFormats.get(timeZone).format(Number(ms)))?.[0] ?? "Z";
+  const ahead = -Date.parse(`1970-01-01T00:00:00${offset}`);
+  return ahead ? dateTime(Number(ms) + ahead).replace("Z", offset) : dateTime(ms);
+}
+
+// Keys are in UTC, so their dates can differ from the job's.
+function jobKey(j, key) {
+  const ms = Date.parse(key), local = ms && dateTime(ms) === key ? jobTime(j, ms) : key;
+  return local === key ? key : `${key} (${local})`;
+}
+
+function runFacts(j, r) {
   const took = r.attempt > 0 && r.finished_at_unix_ms > 0 && !is(r, "cleared") &&
     `took ${duration(r.finished_at_unix_ms - r.started_at_unix_ms)}`;
   const isRetry = r.previous !== "RUN_OUTCOME_UNSPECIFIED", gaveUp = r.last && (is(r, "failed") || is(r, "interrupted"));
   return [
-    join(`${r.attempt > 0 ? "Started" : "Due"} ${dateTime(r.started_at_unix_ms)}`, took),
+    join(`${r.attempt > 0 ? "Started" : "Due"} ${jobTime(j, r.started_at_unix_ms)}`, took),
     r.attempt > 0 && join(`Attempt ${r.attempt}`, isRetry && `previous: ${outcome({ outcome: r.previous }).name}`,
       r.trigger && "triggered", gaveUp && "gave up"),
     join(r.owner?.label, r.owner?.host, r.owner?.site),
@@ -406,8 +426,8 @@ function runFacts(r) {
 }
 
 // Only a strip's latest run is a tab stop. The arrow keys reach the others.
-function runCell(r, latest) {
-  const lines = [`Key ${r.key}`, ...runFacts(r)];
+function runCell(j, r, latest) {
+  const lines = [`Key ${jobKey(j, r.key)}`, ...runFacts(j, r)];
   const cell = keyed(r.key, runIcon(outcome(r)));
   cell.append(el("span.details", el("b", runResult(r)), ...lines.map(line => el("small", line))));
   return Object.assign(cell, { role: "img", ariaLabel: [runResult(r), ...lines].join(". "), tabIndex: latest ? 0 : -1 });
@@ -418,7 +438,7 @@ function jobRow(j) {
   const when = is(last, "running") ? `for ${duration(Date.now() - last.started_at_unix_ms)}`
     : last && ago(Number(last.finished_at_unix_ms) || last.started_at_unix_ms);
   const success = Number(j.last_success_unix_ms), next = Number(j.next_due_unix_ms);
-  const time = (text, ms) => el("td", el("span", text), " ", el("small", dateTime(ms)));
+  const time = (text, ms) => el("td", el("span", text), " ", el("small", jobTime(j, ms)));
   const none = text => el("td", el("span.muted", text));
   return [
     keyed(j.lease, el("tr",
@@ -427,7 +447,7 @@ function jobRow(j) {
       last ? el("td", el("span", runResult(last)), " ", el("small", join(last.owner?.site, when))) : none("None"),
       success ? time(ago(success), success) : none("Never"),
       next ? time(until(next), next) : none("–"),
-      el("td", el("div.runs", ...j.recent.map((r, i) => runCell(r, i === 0)).reverse())))),
+      el("td", el("div.runs", ...j.recent.map((r, i) => runCell(j, r, i === 0)).reverse())))),
     ...[j.pause && paused(j.pause), ...j.warnings].map((text, i) => text &&
       keyed(`${j.lease}\n${i}`, el("tr.warning", Object.assign(el("td", `${capitalize(text)}.`), { colSpan: 6 })))),
   ];
@@ -468,19 +488,19 @@ function renderJobs() {
 
 function jobSections({ job: j, next_unix_ms: next, triggers, last_failure: failure }) {
   const section = (name, title, ...content) => content.some(Boolean) && keyed(name, el("section", el("h3", title), ...content));
-  const run = r => el("p", runIcon(outcome(r)), " ", el("b", runResult(r)), " ", el("code", r.key), el("small", join(...runFacts(r))));
+  const run = r => el("p", runIcon(outcome(r)), " ", el("b", runResult(r)), " ", el("code", jobKey(j, r.key)), el("small", join(...runFacts(j, r))));
   const site = s => el("p", siteBadge(s), ...s.schedulers.map(o => el("small", join(ownerName(o), ownerPlace(o)))),
-    s.last_call_unix_ms > 0 && el("small", `last called ${dateTime(s.last_call_unix_ms)}`));
+    s.last_call_unix_ms > 0 && el("small", `last called ${jobTime(j, s.last_call_unix_ms)}`));
   const problems = j.problems.slice(j.pause && !j.pause.manual ? 1 : 0); // the first would repeat the pause
   const notes = [j.pause && paused(j.pause), ...problems.map(p => `this job ${p}`), ...j.warnings];
   return [
     el("div", el("p.sites", stateBadge(JOB_STATES.find(s => s.test(j))), jobSchedule(j)),
       ...notes.map(text => text && el("p.note", `${capitalize(text)}.`)),
-      el("p", `Last success: ${j.last_success_unix_ms > 0 ? dateTime(j.last_success_unix_ms) : "never"}`)),
+      el("p", `Last success: ${j.last_success_unix_ms > 0 ? jobTime(j, j.last_success_unix_ms) : "never"}`)),
     section("sites", "Schedulers", ...j.sites.map(site)),
-    section("next", "Next times", ...next.map(ms => el("p", el("code", dateTime(ms)), " ", el("span.muted", until(ms))))),
+    section("next", "Next times", ...next.map(ms => el("p", el("code", jobTime(j, ms)), " ", el("span.muted", until(ms))))),
     section("triggers", "Queued triggers",
-      ...triggers.slice(0, JOB_ROWS).map(t => el("p", el("code", t.key), el("small", `requested ${dateTime(t.at_unix_ms)}`))),
+      ...triggers.slice(0, JOB_ROWS).map(t => el("p", el("code", jobKey(j, t.key)), el("small", `requested ${jobTime(j, t.at_unix_ms)}`))),
       triggers.length > JOB_ROWS && el("p.muted", `and ${count(triggers.length - JOB_ROWS)} more`)),
     failure?.run && section("failure", "Last failure", run(failure.run), failure.reason && el("p", failure.reason),
       failure.output ? el("pre", failure.output) : el("small", "No output was kept. A job with --keep-output keeps its last 4 KiB.")),
