@@ -71,19 +71,15 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 	if len(opts) > 0 {
 		o = o.with(opts)
 	}
-	if o.renewals != 0 && (o.renewals < 4 || o.renewals > 100) {
-		return nil, &leases.InvalidError{Field: "renewals", Value: fmt.Sprint(o.renewals), Want: "4 to 100"}
+	if err := o.validateRenewals(); err != nil {
+		return nil, err
 	}
 	if l := c.acquireDirect(ctx, name, &o); l != nil {
 		return l, nil
 	}
 	for failures := 0; ; {
 		c.pause(ctx, backoff(failures, requestTimeout(o.ttl)))
-		// Attempt IDs are random and never reused, so that a delayed request or response cannot
-		// match a later attempt (S47, S52).
-		req := leases.AcquireRequest{
-			Name: name, Attempt: leases.NewID(), TTL: o.ttl, Owner: o.owner, Attributes: o.attributes,
-		}
+		req := o.newRequest(name)
 		if err := req.Validate(); err != nil {
 			return nil, err
 		}

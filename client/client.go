@@ -19,7 +19,7 @@
 // memory, without replication. That takes microseconds, but the leases end if that member crashes.
 //
 // DialConfig connects with a file from coordd init, or the variables of the coordd command.
-// RunOnce runs a job once per key, such as a date.
+// Cron runs a function on a schedule, and RunOnce runs one once per key, such as a date.
 // Elect runs a leader election. Get, List, Queue and Watch inspect the leases of all clients.
 // Checkpoint saves a job's progress, and Publish and Subscribe exchange messages between workers.
 //
@@ -41,6 +41,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/holder"
+	"github.com/coordd/coordd/internal/scheduler"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/transport"
@@ -62,11 +63,11 @@ type Client struct {
 	backend   leases.Backend
 	sessions  *sessionKeeper // for replicated names
 	renewer   *renewer
-	deadlines *scheduler // expiry of held leases
-	timeouts  *scheduler // response timeouts of pending acquires
-	conn      io.Closer  // set by Dial; nil if the caller owns the backend
-	hint      string     // set by Dial; advice to append if no node responds
-	direct    sync.Map   // the entries of domains that have had a directSession, for lookups without mu
+	deadlines *leaseTimers // expiry of held leases
+	timeouts  *leaseTimers // response timeouts of pending acquires
+	conn      io.Closer    // set by Dial; nil if the caller owns the backend
+	hint      string       // set by Dial; advice to append if no node responds
+	direct    sync.Map     // the entries of domains that have had a directSession, for lookups without mu
 
 	ctx         context.Context // canceled when no more requests may be sent
 	stop        context.CancelCauseFunc
@@ -82,6 +83,9 @@ type Client struct {
 	granted map[leases.Ref]*Lease     // those that have a token
 	ttls    map[time.Duration]int     // number of active leases by TTL
 	domains map[string]*sessionKeeper // for delegated names
+
+	cronGroup *scheduler.Group // nil until the first call of Cron
+	cronJobs  map[string]bool  // the names that Cron is scheduling
 
 	closed   chan struct{} // closed when Close finishes
 	closeErr error         // valid once closed is closed
@@ -112,7 +116,12 @@ func Dial(addrs []string, opts ...Option) (*Client, error) {
 
 // New returns a client that uses b, such as an embedded node. The caller still owns b, and must
 // close the client before closing b.
-func New(b leases.Backend, opts ...Option) *Client { return newClient(b, newOptions(opts)) }
+func New(b leases.Backend, opts ...Option) *Client {
+	if node, ok := b.(interface{ Site() string }); ok && node.Site() != "" {
+		opts = append([]Option{WithOwner(processOwner(node.Site()))}, opts...)
+	}
+	return newClient(b, newOptions(opts))
+}
 
 func newClient(b leases.Backend, o options) *Client {
 	c := &Client{
@@ -128,8 +137,8 @@ func newClient(b leases.Backend, o options) *Client {
 	c.callsCtx, c.cancelCalls = context.WithCancelCause(c.ctx)
 	c.sessions = newSessionKeeper(c, "")
 	c.renewer = newRenewer(c)
-	c.deadlines = newScheduler(c.clock, func(l *Lease) { l.step((*holder.Holder).CheckExpiry) })
-	c.timeouts = newScheduler(c.clock, func(l *Lease) { l.post(func(in *inbox) { in.timedOut = true }) })
+	c.deadlines = newLeaseTimers(c.clock, func(l *Lease) { l.step((*holder.Holder).CheckExpiry) })
+	c.timeouts = newLeaseTimers(c.clock, func(l *Lease) { l.post(func(in *inbox) { in.timedOut = true }) })
 	return c
 }
 

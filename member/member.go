@@ -92,7 +92,8 @@ func (m *Member) start(ctx context.Context, o options) error {
 		return memberconfig.Explain(err, flagset.Keys)
 	}
 
-	m.client = client.New(m.node, o.client...)
+	clientOptions := append([]client.Option{client.WithLogger(o.log)}, o.client...)
+	m.client = client.New(m.node, clientOptions...)
 
 	ctx, m.stopReloading = context.WithCancel(context.WithoutCancel(ctx))
 	if config.Policy != nil {
@@ -102,7 +103,8 @@ func (m *Member) start(ctx context.Context, o options) error {
 	return nil
 }
 
-// Client returns the member's in-process client. The policy does not apply to it. Close closes it.
+// Client returns the member's in-process client. It has the member's site and logger, and the policy does not
+// apply to it. Close closes it.
 func (m *Member) Client() *client.Client { return m.client }
 
 // Node returns the member's node, which reports readiness, status and fatal errors. Close closes it.
@@ -113,6 +115,7 @@ func (m *Member) Node() *node.Node { return m.node }
 func (m *Member) Handler() http.Handler { return m.node.Handler() }
 
 // Close releases the client's leases, closes the node and then the stores. An ephemeral member leaves its cluster.
+// Close interrupts a run of [client.Client.Cron], so wait for that call to return first.
 //
 // It waits until ctx ends, or for 20 s plus the node's CloseDelay if ctx has no deadline. The client gets at most
 // half of that time. Do not pass a context that a signal has already canceled: the member would hand nothing

@@ -47,8 +47,8 @@ func WithSetting(key, value string) Option {
 	return func(o *options) { o.settings = append(o.settings, setting{key, value}) }
 }
 
-// WithLogger sets the log of the node and the stores. The default is slog.Default, or standard error if the key
-// log-level or log-format is set.
+// WithLogger sets the log of the node, its client and the stores. The default is slog.Default, or standard error if
+// the key log-level or log-format is set.
 func WithLogger(log *slog.Logger) Option {
 	return func(o *options) { o.log = log }
 }

@@ -168,6 +168,9 @@ func (n *Node) Status() Status { return n.reporter.status() }
 // Address returns the advertised address. It is valid after Start.
 func (n *Node) Address() string { return n.cfg.Advertise }
 
+// Site returns Config.Site. It is also the default site of the node's in-process clients.
+func (n *Node) Site() string { return n.cfg.Site }
+
 // Done returns a channel that is closed after a fatal error. The caller must still call Close.
 func (n *Node) Done() <-chan struct{} { return n.fatal }
 

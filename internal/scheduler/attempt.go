@@ -63,14 +63,14 @@ func (s *Scheduler) start(ctx context.Context, t task, record StartFunc) (runs.R
 	}
 
 	run, started, err := record(ctx, runs.StartOptions{MaxAttempts: s.plan.MaxAttempts, Trigger: t.trigger.ID})
-	if IsInvalid(err) {
+	if isInvalid(err) {
 		err = errs.Errorf(errKeyRefused, "%v", err)
 	}
 	return run, started, err
 }
 
-// IsInvalid reports whether the cluster rejected a request itself, rather than its sender.
-func IsInvalid(err error) bool {
+// isInvalid reports whether the cluster rejected a request itself, rather than its sender.
+func isInvalid(err error) bool {
 	return errors.Is(err, leases.ErrInvalid) &&
 		!errs.IsAny(err, leases.ErrLost, leases.ErrUnauthenticated, leases.ErrDenied)
 }

@@ -67,6 +67,10 @@ func (g *Group) SendHeartbeats(ctx context.Context) {
 		}
 
 		req.Leases = g.names()
+		if len(req.Leases) == 0 {
+			continue
+		}
+
 		call, cancel := context.WithTimeout(ctx, runs.SchedulerTimeout/2)
 		versions, err := backend.Heartbeat(call, req)
 		cancel()

@@ -72,7 +72,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{"transport/... internal/rpc/...", apiTypes + "transport/... internal/rpc/... internal/health"},
 	{"coorddtest", apiTypes + "arbiter/setup client node internal/nodehook internal/testing/memnet"},
 	{"internal/scheduler", "leases leases/clock leases/runs"},
-	{"client", apiTypes + "transport tokens/guard internal/protocol/holder"},
+	{"client", apiTypes + "transport tokens/guard internal/protocol/holder internal/scheduler"},
 	{
 		"node/internal/lessor",
 		apiTypes +

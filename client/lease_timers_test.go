@@ -71,7 +71,7 @@ func TestTimerQueueMatchesModel(t *testing.T) {
 	})
 }
 
-func TestSchedulerFiresOnceAtDeadline(t *testing.T) {
+func TestLeaseTimerFiresOnceAtDeadline(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	bubble.Test(t, func(t *testing.T) {
@@ -79,7 +79,7 @@ func TestSchedulerFiresOnceAtDeadline(t *testing.T) {
 		now := clock.NewRuntime()
 		want := map[*Lease]clock.Instant{} // pending deadlines
 		var mu sync.Mutex
-		w := newScheduler(now, func(l *Lease) {
+		w := newLeaseTimers(now, func(l *Lease) {
 			mu.Lock()
 			defer mu.Unlock()
 			if at, ok := want[l]; !ok || at != now.Now() {

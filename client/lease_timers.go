@@ -6,8 +6,8 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// scheduler calls onDue for each lease whose timer entry is due. It is safe for concurrent use.
-type scheduler struct {
+// leaseTimers calls onDue for each lease whose timer entry is due. It is safe for concurrent use.
+type leaseTimers struct {
 	clock clock.Clock
 	onDue func(*Lease)
 
@@ -15,33 +15,33 @@ type scheduler struct {
 	queue timerQueue
 }
 
-func newScheduler(c clock.Clock, onDue func(*Lease)) *scheduler {
-	w := &scheduler{clock: c, onDue: onDue}
+func newLeaseTimers(c clock.Clock, onDue func(*Lease)) *leaseTimers {
+	w := &leaseTimers{clock: c, onDue: onDue}
 	w.queue = timerQueue{clock: c, onTimer: w.onTimer}
 	return w
 }
 
 // schedule adds t, or moves it.
-func (s *scheduler) schedule(t *timerEntry, at clock.Instant) {
+func (s *leaseTimers) schedule(t *timerEntry, at clock.Instant) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.queue.schedule(t, at)
 }
 
 // cancel removes t. A callback that is already due may still run.
-func (s *scheduler) cancel(t *timerEntry) {
+func (s *leaseTimers) cancel(t *timerEntry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.queue.remove(t)
 }
 
-func (s *scheduler) onTimer() {
+func (s *leaseTimers) onTimer() {
 	for _, l := range s.popDue(s.clock.Now()) {
 		s.onDue(l)
 	}
 }
 
-func (s *scheduler) popDue(now clock.Instant) (due []*Lease) {
+func (s *leaseTimers) popDue(now clock.Instant) (due []*Lease) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for t := s.queue.popDue(now); t != nil; t = s.queue.popDue(now) {
@@ -51,7 +51,7 @@ func (s *scheduler) popDue(now clock.Instant) (due []*Lease) {
 	return due
 }
 
-func (s *scheduler) stop() {
+func (s *leaseTimers) stop() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.queue.stop()

@@ -1,0 +1,229 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"runtime/debug"
+	"time"
+
+	"github.com/coordd/coordd/internal/retry"
+	"github.com/coordd/coordd/internal/scheduler"
+	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/leases/runs"
+)
+
+// cronTimeout limits the calls of a job that must not wait for the end of an outage.
+const cronTimeout = 15 * time.Second
+
+// cronWorker is the scheduler.Worker that calls a function.
+type cronWorker struct {
+	client   *Client
+	name     string
+	schedule *runs.Schedule
+	work     func(context.Context, CronRun) error
+	options  cronOptions
+
+	caller context.Context // from Cron
+	stop   context.Context // ends shortly after caller, or when Close starts
+	abort  context.Context // ends when the drain runs out, or when Close starts
+
+	// Only the goroutine of Cron uses these.
+	accepted  bool // the cluster has recorded the schedule
+	connected bool
+}
+
+// run schedules the job until ctx ends, the client closes or the cluster refuses the job.
+func (w *cronWorker) run(ctx context.Context, group *scheduler.Group) error {
+	stop, cancel := mergeCancel(ctx, w.client.callsCtx)
+	defer cancel()
+	drained, cancelDrained := outlast(ctx, w.options.drain)
+	defer cancelDrained()
+	abort, cancelAbort := mergeCancel(drained, w.client.callsCtx)
+	defer cancelAbort()
+
+	w.caller = ctx
+	w.stop = stop
+	w.abort = abort
+
+	if warning := w.schedule.ZoneWarning(time.Now(), false); warning != "" {
+		w.warnf("%s", warning)
+	}
+
+	s := scheduler.New(group, w.schedulerConfig())
+	for failures := 0; ; failures++ {
+		err := w.runScheduler(s)
+		switch {
+		case ctx.Err() != nil, errors.Is(err, leases.ErrClosed):
+			return err
+		case w.Stopping():
+			return errors.Join(errClosed, err)
+		case !w.accepted && !errors.Is(err, leases.ErrExhausted):
+			return err
+		}
+
+		// The cluster is full, or its settings have changed. Nothing would restart the job after the repair.
+		delay := retry.Exponential(failures, time.Second, time.Minute)
+		w.warnf("cron %s: not scheduled: %v; retrying in %v", w.name, err, delay)
+		sleep(w.stop, w.client.clock, delay)
+	}
+}
+
+// runScheduler runs s, and then gives the remaining callbacks the time of one to finish.
+func (w *cronWorker) runScheduler(s *scheduler.Scheduler) error {
+	ctx, cancel := context.WithCancel(context.WithoutCancel(w.caller))
+	defer cancel()
+
+	err := s.Run(ctx)
+
+	select {
+	case <-s.HooksDone():
+	case <-time.After(w.options.policy.HookTimeout):
+	}
+	return err
+}
+
+func (w *cronWorker) schedulerConfig() scheduler.Config {
+	cfg := scheduler.Config{
+		Name:     w.name,
+		Schedule: w.schedule,
+		Policy:   w.options.policy,
+		Worker:   w,
+		Started:  time.Now(),
+		Timeout:  cronTimeout,
+		Clock:    w.client.clock,
+		Infof:    w.infof,
+		Warnf:    w.warnf,
+	}
+
+	if w.options.onSuccess != nil {
+		cfg.OnSuccess = func(ctx context.Context, e scheduler.Event) { w.callBack(ctx, e, w.options.onSuccess) }
+	}
+	if w.options.onFailure != nil {
+		cfg.OnFailure = w.reportFailure
+	}
+	return cfg
+}
+
+func (w *cronWorker) Stopping() bool { return w.caller.Err() != nil || w.client.callsCtx.Err() != nil }
+
+func (w *cronWorker) Wait(ctx context.Context, f func(context.Context)) {
+	ctx, cancel := mergeCancel(ctx, w.stop)
+	defer cancel()
+
+	f(ctx)
+}
+
+func (w *cronWorker) Call(ctx context.Context, f func(context.Context) error) (err error) {
+	w.Wait(ctx, func(ctx context.Context) { err = f(ctx) })
+	return err
+}
+
+func (w *cronWorker) Connect(context.Context) (bool, error) {
+	if w.connected {
+		return true, nil
+	}
+
+	ctx, cancel := withTimeout(w.stop, cronTimeout)
+	defer cancel()
+
+	info, err := w.client.Info(ctx)
+	connected := err == nil // otherwise the scheduler asks again
+
+	ttl := w.options.lease.ttl
+	if connected && leases.DomainOf(w.name) == "" && ttl > info.MaxTTL {
+		return false, leases.Invalidf("ttl", ttl, "at most %v, the members' max-ttl", info.MaxTTL)
+	}
+
+	w.accepted = true
+	w.connected = connected
+	return connected, nil
+}
+
+func (w *cronWorker) reportFailure(ctx context.Context, e scheduler.Event) {
+	failure := w.describeFailure(ctx, e.Run)
+	w.callBack(ctx, e, func(ctx context.Context, r CronRun) { w.options.onFailure(ctx, r, failure) })
+}
+
+// describeFailure asks the cluster for the reason, because the attempt may have run in another process.
+func (w *cronWorker) describeFailure(ctx context.Context, r runs.Run) error {
+	summary := fmt.Errorf("job %s: %v", w.name, r)
+	if r.Outcome == runs.Missed {
+		return summary
+	}
+
+	ctx, cancel := withTimeout(ctx, abandonTimeout)
+	defer cancel()
+
+	backend, _ := w.client.Runs() // the scheduler has used it
+	job, err := backend.GetJob(ctx, w.name)
+	last := job.LastFailure
+	if err != nil || last.Run.Token != r.Token || last.Reason == "" {
+		return summary
+	}
+	return fmt.Errorf("job %s: key %q: %s", w.name, r.Key, last.Reason)
+}
+
+func (w *cronWorker) callBack(ctx context.Context, e scheduler.Event, f func(context.Context, CronRun)) {
+	if ctx.Err() != nil {
+		w.warnf("cron %s: stopped before the callback for key %q", w.name, e.Run.Key)
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, w.options.policy.HookTimeout)
+	defer cancel()
+
+	_ = w.invoke(ctx, "callback", func() error { // invoke logs a panic
+		f(ctx, w.cronRun(e.Run, e.TriggeredAt))
+		return nil
+	})
+}
+
+func (w *cronWorker) cronRun(r runs.Run, triggeredAt time.Time) CronRun {
+	return CronRun{Run: r, Time: cmp.Or(runs.ScheduledTime(r.Key), triggeredAt)}
+}
+
+// invoke calls the application's code, and turns a panic or runtime.Goexit into an error. It cannot stop code that
+// ignores the end of ctx, so it warns about that.
+func (w *cronWorker) invoke(ctx context.Context, what string, f func() error) error {
+	done := make(chan error, 1)
+	go func() {
+		err := errors.New("runtime.Goexit was called")
+		defer func() {
+			if value := recover(); value != nil {
+				err = fmt.Errorf("panic: %v", value)
+				w.client.log.Error("a job's "+what+" panicked",
+					"lease", w.name, "err", err, "stack", string(debug.Stack()))
+			}
+			done <- err
+		}()
+
+		// Keep only the text, so that the scheduler does not take an error from another lease or job for its own.
+		if failure := f(); failure != nil {
+			err = errors.New(failure.Error())
+		} else {
+			err = nil
+		}
+	}()
+
+	overdue, cancel := outlast(ctx, cronTimeout)
+	defer cancel()
+
+	select {
+	case err := <-done:
+		return err
+	case <-overdue.Done():
+		w.warnf("cron %s: its %s is still running %v after its context ended: %v",
+			w.name, what, cronTimeout, context.Cause(ctx))
+		return <-done
+	}
+}
+
+func (w *cronWorker) infof(format string, args ...any) {
+	w.client.log.Info(fmt.Sprintf(format, args...), "lease", w.name)
+}
+
+func (w *cronWorker) warnf(format string, args ...any) {
+	w.client.log.Warn(fmt.Sprintf(format, args...), "lease", w.name)
+}
