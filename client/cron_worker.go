@@ -181,7 +181,8 @@ func (w *cronWorker) callBack(ctx context.Context, e scheduler.Event, f func(con
 }
 
 func (w *cronWorker) cronRun(r runs.Run, triggeredAt time.Time) CronRun {
-	return CronRun{Run: r, Time: cmp.Or(runs.ScheduledTime(r.Key), triggeredAt)}
+	at := cmp.Or(runs.ScheduledTime(r.Key), triggeredAt)
+	return CronRun{Run: r, Time: at.In(w.schedule.Location())}
 }
 
 // invoke calls the application's code, and turns a panic or runtime.Goexit into an error. It cannot stop code that

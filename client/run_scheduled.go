@@ -10,10 +10,10 @@ import (
 // RunScheduled handles one scheduled time and returns. It is for a program that another scheduler starts, such as
 // a Kubernetes CronJob. A program that keeps running should use [Client.Cron].
 //
-// It calls RunOnce with the key of the scheduled time that is due now (see
-// runs.Job.Due), which runs.ScheduledTime(run.Key) returns. Call it at every site, at each
-// scheduled time or more often. It also records the schedule, so that missed times are reported, and
-// logs any warnings about it. It returns leases.ErrExhausted if the list of jobs is full.
+// It calls RunOnce with the key of the scheduled time that is due now (see runs.Job.Due), which
+// runs.ScheduledTime(run.Key).In(s.Location()) returns. Call it at every site, at each scheduled time or more often.
+// It also records the schedule, so that missed times are reported, and logs any warnings about it. It returns
+// leases.ErrExhausted if the list of jobs is full.
 //
 // Until a new job reaches its first time, it does not call f, and the run's outcome is runs.Missed. See
 // docs/reference/schedules.md. A time that an operator has skipped or canceled is no error either.

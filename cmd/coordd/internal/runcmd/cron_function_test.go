@@ -68,7 +68,7 @@ func (p *simProcess) functionLoop(j *cronJob) func(context.Context, *client.Clie
 
 // function behaves as a simCommand. Some of its failures are panics.
 func (p *simProcess) function(ctx context.Context, r client.CronRun) error {
-	command := p.spawn(supervisor.Command{Env: runEnv(r.Run, r.Time)})
+	command := p.spawn(supervisor.Command{Env: runEnv(r.Run, r.Time, r.Time.Location())})
 	defer context.AfterFunc(ctx, command.Kill)()
 	<-command.Done()
 
