@@ -144,7 +144,10 @@ func TestStartThatWasDelayedPastAnEvictionIsRejected(t *testing.T) {
 			f := newFixture(t)
 			f.cfg.Rules = enabled
 			keys := timesOfBucket(f.now, time.Minute, 2*keptTimes)
-			f.arbiter.SetPlan(func(faulty.Call) faulty.Fault { // after the read of the lease
+			f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
+				if !strings.HasPrefix(c.Key, "job/") { // which follows the read of the lease
+					return faulty.Fault{}
+				}
 				f.arbiter.SetPlan(nil)
 				f.completeOnTime(t, keys...)
 				if cleared {

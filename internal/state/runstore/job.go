@@ -9,6 +9,8 @@ import (
 	"slices"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
@@ -62,16 +64,25 @@ func (s *Store) saveJob(ctx context.Context, j *job) error {
 
 // changeJob applies a change to a job, and again after a conflict. It returns the changed job.
 func (s *Store) changeJob(ctx context.Context, lease string, change func(*job)) (job, error) {
+	j, err := s.loadJob(ctx, lease)
+	if err != nil {
+		return j, err
+	}
+
+	return s.changeLoadedJob(ctx, lease, j, change)
+}
+
+// changeLoadedJob is changeJob for a job that the same request has read.
+func (s *Store) changeLoadedJob(ctx context.Context, lease string, j job, change func(*job)) (_ job, err error) {
 	for {
-		j, err := s.loadJob(ctx, lease)
-		if err != nil {
-			return j, err
-		}
 		before := encode(j)
 		if change(&j); bytes.Equal(before, encode(j)) {
 			return j, nil
 		}
 		if err := s.saveJob(ctx, &j); !errors.Is(err, arbiter.ErrConflict) {
+			return j, err
+		}
+		if j, err = s.loadJob(ctx, lease); err != nil {
 			return j, err
 		}
 	}
@@ -117,14 +128,22 @@ func (s *Store) SetSchedule(ctx context.Context, req runs.ScheduleRequest) (runs
 	defer cancel()
 	now := s.now()
 	req.Waited = min(max(req.Waited, 0), runs.DefaultRetention)
+
+	var j job
+	var read errgroup.Group // every scheduled start waits for this call
+	read.Go(func() (err error) {
+		j, err = s.loadJob(ctx, req.Lease)
+		return err
+	})
 	shard, err := s.loadShard(ctx, shardOf(req.Lease))
-	if err == nil {
+	if err = cmp.Or(err, read.Wait()); err == nil {
 		err = shard.checkRoom(req.Lease, s.cfg.Quota(ctx, req.Lease))
 	}
 	if err != nil {
 		return runs.Job{}, err
 	}
-	j, err := s.changeJob(ctx, req.Lease, func(j *job) {
+
+	j, err = s.changeLoadedJob(ctx, req.Lease, j, func(j *job) {
 		maxAge := maxFirstAge
 		if j.exists() { // the work of that time may have been done under another key
 			maxAge = runs.MaxLate

@@ -211,9 +211,8 @@ func (q *shardQueue) take() (batch []listChange) {
 	return batch
 }
 
-// updateList queues a change. It waits for the write, so that the caller's next listing shows it, but leaves half of
-// ctx's time for the response. The write continues without the caller.
-func (s *Store) updateList(ctx context.Context, c listChange) error {
+// queueListChange queues a change, and returns a channel for its result. The write continues after ctx ends.
+func (s *Store) queueListChange(ctx context.Context, c listChange) <-chan error {
 	index := shardOf(c.lease)
 	c.quota, c.result = s.cfg.Quota(ctx, c.lease), make(chan error, 1)
 	s.queues[index].add(c, func() {
@@ -224,10 +223,18 @@ func (s *Store) updateList(ctx context.Context, c listChange) error {
 			}
 		}
 	})
+	return c.result
+}
+
+// updateList queues a change. It waits for the write, so that the caller's next listing shows it, but leaves half of
+// ctx's time for the response.
+func (s *Store) updateList(ctx context.Context, c listChange) error {
+	result := s.queueListChange(ctx, c)
+
 	ctx, cancel := firstHalf(ctx)
 	defer cancel()
 	select {
-	case err := <-c.result:
+	case err := <-result:
 		return err
 	case <-ctx.Done():
 		return unreachable(context.Cause(ctx))

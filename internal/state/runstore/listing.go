@@ -41,13 +41,21 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 	}
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
+
+	var b bucket
+	var read errgroup.Group
+	if req.Key != "" {
+		read.Go(func() (err error) {
+			b, err = s.load(ctx, req.Lease, bucketOf(req.Key))
+			return err
+		})
+	}
 	c, err := s.loadConditions(ctx, req.Lease)
-	if err != nil {
+	if err := cmp.Or(err, read.Wait()); err != nil {
 		return page, err
 	}
+
 	if req.Key != "" {
-		var b bucket
-		b, err = s.load(ctx, req.Lease, bucketOf(req.Key))
 		if r := cmp.Or(b.get(req.Key), c.job.skipped(req.Key)); r.Outcome != "" {
 			page.Runs = []runs.Run{r}
 		}

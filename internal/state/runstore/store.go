@@ -33,6 +33,10 @@ const (
 	listTimeout    = 30 * time.Second
 	listWorkers    = 32
 	maxLists       = 2 // of runs, and as many of jobs
+
+	// shortInterval is the time between runs up to which a job cannot afford to wait for the list at its start. That
+	// takes four round trips if another member wrote it last.
+	shortInterval = 2 * time.Second
 )
 
 // Leases is the cluster's lease service.
@@ -126,19 +130,17 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, o runs.StartOptions) (
 	}
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
-	lease, err := s.state(ctx, h.Name) // a linearizable read must show that the token holds the lease (O1)
-	switch {
-	case err != nil:
+
+	owner, b, err := s.loadForHolder(ctx, h)
+	if err != nil {
 		return runs.Run{}, false, err
-	case !lease.HeldWith(h.Token):
-		return runs.Run{}, false, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: lease.Token}
-	case lease.Broken:
-		return runs.Run{}, false, &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
 	}
-	var r runs.Run
-	var j job
-	for err = arbiter.ErrConflict; errors.Is(err, arbiter.ErrConflict); {
-		r, j, err = s.tryStart(ctx, h, lease.Owner, o)
+
+	r, j, err := s.tryStart(ctx, h, b, owner, o)
+	for errors.Is(err, arbiter.ErrConflict) {
+		if b, err = s.load(ctx, h.Name, bucketOf(h.Key)); err == nil {
+			r, j, err = s.tryStart(ctx, h, b, owner, o)
+		}
 	}
 	if err != nil {
 		return runs.Run{}, false, err
@@ -152,20 +154,65 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, o runs.StartOptions) (
 		}
 	}
 	if r.Attempt > 0 {
-		_ = s.updateList(ctx, listChange{lease: h.Name, job: j, run: r})
+		s.listStart(ctx, listChange{lease: h.Name, job: j, run: r})
 	}
 	return r, started, nil
 }
 
+// listStart copies the result of a start into the list. It usually waits for that, so that a cancel finds the attempt.
+func (s *Store) listStart(ctx context.Context, c listChange) {
+	schedule, at := parse(c.job.expr()), runs.ScheduledTime(c.run.Key)
+	dueAgainSoon := schedule != nil && !at.IsZero() && schedule.Next(at).Sub(at) <= shortInterval
+	if dueAgainSoon || c.run.Outcome == runs.Completed {
+		s.queueListChange(ctx, c)
+		return
+	}
+
+	_ = s.updateList(ctx, c)
+}
+
+// loadForHolder returns h's owner and the bucket of its key, if a linearizable read shows that h holds the lease (O1).
+// The reads may overlap, because a token that holds the lease has held it since the request began.
+func (s *Store) loadForHolder(ctx context.Context, h runs.Holder) (owner leases.Owner, b bucket, _ error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	var read errgroup.Group
+	read.Go(func() (err error) {
+		b, err = s.load(ctx, h.Name, bucketOf(h.Key))
+		return err
+	})
+
+	owner, err := s.checkHolder(ctx, h)
+	if err != nil {
+		cancel()
+	}
+
+	err = cmp.Or(err, read.Wait())
+	return owner, b, err
+}
+
+func (s *Store) checkHolder(ctx context.Context, h runs.Holder) (leases.Owner, error) {
+	lease, err := s.state(ctx, h.Name)
+	switch {
+	case err != nil:
+		return leases.Owner{}, err
+	case !lease.HeldWith(h.Token):
+		return leases.Owner{}, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: lease.Token}
+	case lease.Broken:
+		return leases.Owner{}, &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: leases.ReasonBroken}
+	}
+	return lease.Owner, nil
+}
+
 // tryStart returns the key's record after a start, and the job if it was read. It may return arbiter.ErrConflict.
 func (s *Store) tryStart(
-	ctx context.Context, h runs.Holder, by leases.Owner, o runs.StartOptions,
+	ctx context.Context, h runs.Holder, b bucket, by leases.Owner, o runs.StartOptions,
 ) (runs.Run, job, error) {
-	b, err := s.load(ctx, h.Name, bucketOf(h.Key))
 	old := b.get(h.Key)
 	switch {
-	case err != nil, old.Outcome == runs.Completed && s.cfg.Rules.On(rules.SkipCompleted):
-		return old, job{}, err // a completed key never starts again (O2)
+	case old.Outcome == runs.Completed && s.cfg.Rules.On(rules.SkipCompleted):
+		return old, job{}, nil // a completed key never starts again (O2)
 	case old.Outcome == runs.Evicted:
 		return old, job{}, errEvicted(h.Name, h.Key)
 	case old.Token > h.Token && s.cfg.Rules.On(rules.StartFence):

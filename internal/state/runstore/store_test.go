@@ -388,7 +388,10 @@ func TestStartThatWasDelayedPastAClearIsRejected(t *testing.T) {
 	for _, enabled := range []rules.Set{{}, rules.Without(rules.ClearFence)} {
 		f := newFixture(t)
 		f.cfg.Rules = enabled
-		f.arbiter.SetPlan(func(faulty.Call) faulty.Fault { // after the read of the lease
+		f.arbiter.SetPlan(func(c faulty.Call) faulty.Fault {
+			if !strings.HasPrefix(c.Key, "job/") { // which follows the read of the lease
+				return faulty.Fault{}
+			}
 			f.arbiter.SetPlan(nil)
 			f.complete(t, "k")
 			f.Clear(t.Context(), "job", "k")
