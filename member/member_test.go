@@ -17,6 +17,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/arbiter/setup"
+	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/internal/testing/leaks"
@@ -115,6 +116,11 @@ func TestOptionsOverrideVariablesWhichOverrideTheFile(t *testing.T) {
 
 	if _, err := m.Client().Acquire(testContext(t), "job"); !errors.Is(err, leases.ErrInvalid) {
 		t.Errorf("got %v, want the file's max-ttl to reject the default TTL", err)
+	}
+
+	nothing := func(context.Context, client.CronRun) error { return nil }
+	if err := m.Client().Cron(testContext(t), "job", "@yearly", nothing); !errors.Is(err, leases.ErrInvalid) {
+		t.Errorf("got %v, want Cron to report that before its first time", err)
 	}
 
 	if address := m.Node().HTTPAddress(); address != "" {

@@ -1,5 +1,5 @@
 // Payments is a service whose replicas each embed a coordd member. It settles an account at a ledger, and a lease
-// ensures that only one request at a time does so. See README.md.
+// ensures that only one request at a time does so. One replica also posts interest each night. See README.md.
 package main
 
 import (
@@ -42,10 +42,28 @@ func run() error {
 		return err
 	}
 
-	err = serve(ctx, m, ledger)
+	// If either fails, the other stops too.
+	ended := make(chan error)
+	go func() { ended <- serve(ctx, m, ledger) }()
+	go func() { ended <- scheduleInterest(ctx, m.Client(), ledger) }()
 
-	// The member leaves last, because requests need it. By now, ctx is canceled.
+	err = <-ended
+	stop()
+	err = errors.Join(err, <-ended)
+
+	// The member leaves last, because requests and runs need it. By now, ctx is canceled.
 	return errors.Join(err, m.Close(context.Background()))
+}
+
+// scheduleInterest posts interest each night until ctx ends, and then lets a run finish. An interrupted run is
+// repeated, so the ledger must ignore a date that it already has.
+func scheduleInterest(ctx context.Context, c *client.Client, ledger string) error {
+	postInterest := func(ctx context.Context, run client.CronRun) error {
+		return post(ctx, ledger, url.Values{"interest": {run.Time.Format(time.DateOnly)}})
+	}
+
+	return c.Cron(ctx, "interest", "CRON_TZ=UTC 0 2 * * *", postInterest,
+		client.WithRetries(3), client.WithAtMost(time.Minute), client.WithDrain(requestTimeout))
 }
 
 // serve handles requests until ctx ends or the member fails, and then lets the open ones finish.
@@ -82,7 +100,7 @@ func (h settleHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 	account := r.PathValue("account")
 	err := h.client.Run(ctx, "accounts/"+account, func(ctx context.Context) error {
-		return h.settle(ctx, account)
+		return post(ctx, h.ledger, url.Values{"account": {account}})
 	})
 
 	switch {
@@ -93,10 +111,10 @@ func (h settleHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// settle sends the fencing token along, so that the ledger can reject a replica that has lost the lease.
-func (h settleHandler) settle(ctx context.Context, account string) error {
+// post sends the fencing token along, so that the ledger can reject a replica that has lost the lease.
+func post(ctx context.Context, ledger string, query url.Values) error {
 	lease, _ := client.FromContext(ctx)
-	target := fmt.Sprintf("%s?account=%s&token=%d", h.ledger, url.QueryEscape(account), uint64(lease.Token()))
+	target := fmt.Sprintf("%s?%s&token=%d", ledger, query.Encode(), uint64(lease.Token()))
 
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, target, nil)
 	if err != nil {
