@@ -56,7 +56,7 @@ func (s *Scheduler) attempt(ctx context.Context, t task) error {
 func (s *Scheduler) start(ctx context.Context, t task, record StartFunc) (runs.Run, bool, error) {
 	// A later time may have completed during the wait for the lease.
 	if !t.triggered {
-		later, found, err := s.laterCompleted(ctx, runs.ScheduledTime(t.key))
+		later, found, err := s.overtaken(ctx, runs.ScheduledTime(t.key))
 		if err != nil || found {
 			return later, false, err
 		}
