@@ -226,7 +226,7 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 	k.setDirect(s)
 	k.setRenewInterval(s, 0)
 	k.fallback.Store(newFallbackCalls(s))
-	k.client.log.Info("connected", "node", s.Info().Node)
+	k.client.log.Debug("connected", "node", s.Info().Node)
 }
 
 // setRenewInterval adopts the node's request for early renewals, given the duration of the latest one. After a slow
@@ -373,7 +373,7 @@ func (k *sessionKeeper) end(s leases.Session, reason error, timeouts int) {
 	k.session, k.opening, k.transientErrors, k.err, k.replacing = nil, closed, 0, reason, true
 	k.timeouts += timeouts
 	k.mu.Unlock()
-	k.client.log.Info("disconnected", "node", s.Info().Node, "err", reason)
+	k.client.log.Debug("disconnected", "node", s.Info().Node, "err", reason)
 	s.Close()
 	k.mu.Lock()
 	defer k.mu.Unlock()
