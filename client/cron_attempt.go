@@ -44,6 +44,10 @@ func (w *cronWorker) try(wait context.Context, a scheduler.Attempt) scheduler.Re
 		return scheduler.Result{Outcome: scheduler.NotStarted, Err: context.Canceled}
 	}
 
+	if a.Expired() {
+		return scheduler.Result{Outcome: scheduler.Held}
+	}
+
 	// From here on, the end of the caller's context only starts the drain.
 	ctx, cancel := mergeCancel(l.Context(), w.abort)
 	defer cancel()

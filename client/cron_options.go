@@ -38,9 +38,7 @@ func newCronOptions(owner leases.Owner, opts []CronOption) cronOptions {
 		opt.applyToCron(&o)
 	}
 
-	if o.lease.start.MaxAttempts == 1 {
-		o.policy.MaxAttempts = 1
-	}
+	o.policy.NoRetry = o.lease.start.MaxAttempts == 1
 	return o
 }
 
@@ -63,9 +61,9 @@ func (o *cronOptions) validate(name string) error {
 	return req.Validate()
 }
 
-// WithRetries retries a failed run up to n times, counted over all replicas. The default is 0.
+// WithRetries retries a failed run up to n times, counted over all replicas. n is from 0 (the default) to 1000.
 func WithRetries(n int) CronOption {
-	return cronOption(func(o *cronOptions) { o.policy.MaxAttempts = uint32(max(n+1, 0)) })
+	return cronOption(func(o *cronOptions) { o.policy.Retries = n })
 }
 
 // WithRetryDelay sets the delay after the first failure, which then doubles. It must be positive, and the default is
@@ -79,7 +77,8 @@ func WithCatchUp(n int) CronOption {
 	return cronOption(func(o *cronOptions) { o.policy.CatchUp = n })
 }
 
-// WithStartDelay starts d after each scheduled time, so that replicas without the delay are preferred.
+// WithStartDelay starts d after each scheduled time, so that replicas without the delay are preferred. It waits
+// for at most half of the interval until the next time.
 func WithStartDelay(d time.Duration) CronOption {
 	return cronOption(func(o *cronOptions) { o.policy.StartDelay = d })
 }
@@ -107,6 +106,9 @@ func OnSuccess(f func(context.Context, CronRun)) CronOption {
 // OnFailure calls f when a time is given up or missed, in the manner of OnSuccess. One replica calls it, or several
 // if the cluster is unreachable. That need not be the one that ran the job, so the error has only the text of the
 // function's error. The run's Outcome is runs.Failed, runs.Interrupted or runs.Missed.
+//
+// A time that has not started after 10 minutes counts as missed, although it may still run. After a long backlog, f is
+// called for about the last 14 times.
 func OnFailure(f func(context.Context, CronRun, error)) CronOption {
 	return cronOption(func(o *cronOptions) { o.onFailure = f })
 }

@@ -142,13 +142,14 @@ func (w *cronWorker) Connect(context.Context) (bool, error) {
 }
 
 func (w *cronWorker) reportFailure(ctx context.Context, e scheduler.Event) {
-	failure := w.describeFailure(ctx, e.Run)
+	failure := w.describeFailure(ctx, e)
 	w.callBack(ctx, e, func(ctx context.Context, r CronRun) { w.options.onFailure(ctx, r, failure) })
 }
 
 // describeFailure asks the cluster for the reason, because the attempt may have run in another process.
-func (w *cronWorker) describeFailure(ctx context.Context, r runs.Run) error {
-	summary := fmt.Errorf("job %s: %v", w.name, r)
+func (w *cronWorker) describeFailure(ctx context.Context, e scheduler.Event) error {
+	r := e.Run
+	summary := errors.New(e.Message(w.name, w.schedule.Location()))
 	if r.Outcome == runs.Missed {
 		return summary
 	}
@@ -162,7 +163,7 @@ func (w *cronWorker) describeFailure(ctx context.Context, r runs.Run) error {
 	if err != nil || last.Run.Token != r.Token || last.Reason == "" {
 		return summary
 	}
-	return fmt.Errorf("job %s: key %q: %s", w.name, r.Key, last.Reason)
+	return fmt.Errorf("%w: %s", summary, last.Reason)
 }
 
 func (w *cronWorker) callBack(ctx context.Context, e scheduler.Event, f func(context.Context, CronRun)) {

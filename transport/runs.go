@@ -217,7 +217,13 @@ func (c runBackend) Heartbeat(ctx context.Context, h runs.Heartbeat) (versions m
 
 // ClaimFailure implements runs.Backend.
 func (c runBackend) ClaimFailure(ctx context.Context, r runs.Claim) (first bool, err error) {
-	req := &coorddv1.ClaimFailureRequest{Lease: r.Name, Key: r.Key, Token: uint64(r.Token), Id: r.ID.String()}
+	req := &coorddv1.ClaimFailureRequest{
+		Lease:  r.Name,
+		Key:    r.Key,
+		Token:  uint64(r.Token),
+		Id:     r.ID.String(),
+		Silent: r.Silent,
+	}
 	err = c.write(ctx, isFinalForWrite, func(ctx context.Context, api coorddv1.RunsClient) error {
 		resp, err := api.ClaimFailure(ctx, req)
 		first = resp.GetFirst()

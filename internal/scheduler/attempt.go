@@ -11,8 +11,8 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
-// cancelCheckTimeout is short, because the next start of a key also finds out that it is canceled.
-const cancelCheckTimeout = 3 * time.Second
+// briefTimeout limits the calls that delay a stop. A later start or check finds out what they would have.
+const briefTimeout = 3 * time.Second
 
 var (
 	// errKeyRefused means that the cluster rejected a key, such as a time from before a loss of records.
@@ -39,6 +39,7 @@ func (s *Scheduler) attempt(ctx context.Context, t task) error {
 		Key:     t.key,
 		Trigger: t.trigger,
 		Wait:    wait,
+		Expired: func() bool { return s.plan.expired(t, time.Now()) },
 		Start: func(ctx context.Context, record StartFunc) (runs.Run, bool, error) {
 			if staleAt.Before(s.cfg.Clock.Now()) {
 				return runs.Run{}, false, errSuspended
@@ -46,6 +47,10 @@ func (s *Scheduler) attempt(ctx context.Context, t task) error {
 			return s.start(ctx, t, record)
 		},
 	})
+
+	if result.Outcome == Failed || result.Outcome == Interrupted {
+		result.Run = s.recordAfter(ctx, result.Run)
+	}
 
 	s.notify(t, result)
 	return s.handleResult(ctx, t, result)
@@ -62,7 +67,7 @@ func (s *Scheduler) start(ctx context.Context, t task, record StartFunc) (runs.R
 		}
 	}
 
-	run, started, err := record(ctx, runs.StartOptions{MaxAttempts: s.plan.MaxAttempts, Trigger: t.trigger.ID})
+	run, started, err := record(ctx, s.plan.optionsFor(t))
 	if isInvalid(err) {
 		err = errs.Errorf(errKeyRefused, "%v", err)
 	}
@@ -75,18 +80,26 @@ func isInvalid(err error) bool {
 		!errs.IsAny(err, leases.ErrLost, leases.ErrUnauthenticated, leases.ErrDenied)
 }
 
-// notify queues the hooks that follow from a result.
-func (s *Scheduler) notify(t task, r Result) {
-	if !t.triggered && r.Outcome.ran() {
-		s.notifier.movedOn(s.plan.job.Recent, t.key)
-	}
+// recordAfter returns a key's record after an attempt that did not complete it. If that cannot be read, the attempt
+// counts as interrupted, and the next start returns the record.
+func (s *Scheduler) recordAfter(ctx context.Context, attempt runs.Run) runs.Run {
+	ctx, cancel := context.WithTimeout(ctx, briefTimeout)
+	defer cancel()
 
+	attempt.Outcome = runs.Interrupted
+	r, _ := reread(ctx, s.client, s.cfg.Name, attempt)
+	return r
+}
+
+// notify passes on a result that may need a hook.
+func (s *Scheduler) notify(t task, r Result) {
 	event := Event{Run: r.Run, TriggeredAt: t.trigger.At}
 	switch {
 	case r.Outcome == Completed:
-		s.notifier.completed(event)
-	case r.Run.Last && r.Outcome != Skipped:
-		s.notifier.gaveUp(event)
+		event.Run.Outcome = runs.Completed
+		s.hooks.add(event)
+	case r.Outcome.ran(), r.Run.GaveUp():
+		s.monitor.attemptEnded(event)
 	}
 }
 
@@ -109,13 +122,15 @@ func (s *Scheduler) handleResult(ctx context.Context, t task, r Result) error {
 	case r.Fatal, r.Outcome.ran() && s.worker.Stopping():
 		return r.Err
 
+	case r.Outcome == Held && s.plan.expired(t, time.Now()): // the monitor reports it unless the holder completes it
+
 	case r.Outcome == Held: // it queues again at once, in case the holder fails
 		s.cfg.Infof("cron %s: key %q is still waiting for the lease; see coordd lease get %[1]s", name, t.key)
 
 	case errors.Is(r.Err, runs.ErrPaused):
 		s.awaitOperator(ctx, r.Err)
 
-	case s.wasCanceled(ctx, t, r.Err):
+	case r.Run.Outcome == runs.Canceled:
 		s.cfg.Warnf("cron %s: stopped key %q, because it was canceled", name, t.key)
 		s.plan.finish(t)
 
@@ -132,28 +147,22 @@ func (s *Scheduler) handleResult(ctx context.Context, t task, r Result) error {
 // retryOrGiveUp handles a try that did not complete t.
 func (s *Scheduler) retryOrGiveUp(t task, r Result) {
 	cause := fmt.Sprintf("key %q is not completed: %s", t.key, errs.OneLine(r.Err))
-	if r.Outcome == NotStarted && errors.Is(r.Err, runs.ErrNotRetried) {
+	refused := r.Outcome == NotStarted && errors.Is(r.Err, runs.ErrNotRetried)
+	if refused {
 		cause = r.Run.String()
 	}
 
-	delay, again := s.plan.fail(t, r.Run.Attempt, time.Now())
-	if !again {
-		s.cfg.Warnf("cron %s: %s; giving up after %d attempts", s.cfg.Name, cause, r.Run.Attempt)
+	if r.Run.GaveUp() {
+		s.cfg.Warnf("cron %s: %s; giving up after attempt %d", s.cfg.Name, cause, r.Run.Attempt)
+		s.plan.finish(t)
 		return
 	}
-	s.cfg.Warnf("cron %s: %s; retrying in %v", s.cfg.Name, cause, delay.Round(time.Millisecond))
-}
 
-// wasCanceled reports whether an attempt is known to have ended with err because an operator canceled it.
-func (s *Scheduler) wasCanceled(ctx context.Context, t task, err error) bool {
-	notHeld, ok := errors.AsType[*leases.NotHeldError](err)
-	if !ok || notHeld.Reason != leases.ReasonBroken {
-		return false
+	var wait time.Duration
+	if refused || r.Outcome.ran() {
+		wait = s.plan.retry(t, r.Run, r.Outcome.ran(), time.Now())
+	} else {
+		wait = s.plan.backOff(t, time.Now())
 	}
-
-	ctx, cancel := context.WithTimeout(ctx, cancelCheckTimeout)
-	defer cancel()
-
-	r, _ := s.client.GetRun(ctx, s.cfg.Name, t.key)
-	return r.Outcome == runs.Canceled
+	s.cfg.Warnf("cron %s: %s; retrying in %v", s.cfg.Name, cause, wait.Round(time.Millisecond))
 }

@@ -38,6 +38,9 @@ type Attempt struct {
 	Trigger runs.Trigger  // zero for a scheduled time
 	Wait    time.Duration // how long to try for the lease and the start
 
+	// Expired must be called when the lease is granted. After true, the worker releases it and returns Held.
+	Expired func() bool
+
 	// Start must be called under the lease, and may be repeated. It calls record unless the key must no longer run,
 	// and has the same results.
 	Start func(ctx context.Context, record StartFunc) (run runs.Run, started bool, err error)

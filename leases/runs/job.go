@@ -34,8 +34,8 @@ type Job struct {
 	// Overdue is set if a scheduled time is late (see Schedule.LatestLate), and neither it nor a later one
 	// is running or has a final outcome. It is not set during a manual pause.
 	Overdue bool `json:"overdue"`
-	// Incomplete is the latest scheduled time that a scheduler has reported as missed or given up. It is zero again
-	// after IncompleteFor, or once that time is completed, canceled or cleared. Later times do not affect it.
+	// Incomplete is the latest time that a scheduler has reported as missed or given up, and that has not been
+	// completed, canceled or cleared since. It is zero from IncompleteFor after the last report.
 	Incomplete time.Time `json:"incomplete,omitzero"`
 	// Recent has the latest runs and missed times, with the latest first. It comes from a cache, so
 	// use Backend.List with a key to find out whether that has run.

@@ -233,6 +233,7 @@ type Claim struct {
 	leases.Ref // with the token of the key's last attempt, or 0
 	Key        string
 	ID         leases.ID // random, and the same in a retry
+	Silent     bool      // the caller sends no notification, so a later claim that does still counts as the first
 }
 
 // Backend stores the records. It is safe for concurrent use. All calls fail with leases.ErrInvalid if

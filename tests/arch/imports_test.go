@@ -71,7 +71,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{dialing, apiTypes + dialing},
 	{"transport/... internal/rpc/...", apiTypes + "transport/... internal/rpc/... internal/health"},
 	{"coorddtest", apiTypes + "arbiter/setup client node internal/nodehook internal/testing/memnet"},
-	{"internal/scheduler", "leases leases/clock leases/runs"},
+	{"internal/scheduler", "leases leases/clock leases/runs tokens"},
 	{"client", apiTypes + "transport tokens/guard internal/protocol/holder internal/scheduler"},
 	{
 		"node/internal/lessor",

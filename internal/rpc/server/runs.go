@@ -213,7 +213,7 @@ func (s *runService) ClaimFailure(
 		id, err := leases.ParseID(r.Id)
 		if err == nil {
 			ref := leases.Ref{Name: r.Lease, Token: tokens.Token(r.Token)}
-			resp.First, err = s.backend.ClaimFailure(ctx, runs.Claim{Ref: ref, Key: r.Key, ID: id})
+			resp.First, err = s.backend.ClaimFailure(ctx, runs.Claim{Ref: ref, Key: r.Key, ID: id, Silent: r.Silent})
 		}
 		return err
 	}))

@@ -78,3 +78,13 @@ func TestIncompleteTimeEnds(t *testing.T) {
 		f.wantState(t, runs.StateOK)
 	})
 }
+
+func TestSiteWithoutAHookTakesNoNotification(t *testing.T) {
+	f := newFixture(t)
+	for i, c := range []struct{ silent, first bool }{{true, true}, {true, false}, {false, true}, {false, false}} {
+		claim := runs.Claim{Ref: leases.Ref{Name: "job"}, Key: "key", ID: leases.NewID(), Silent: c.silent}
+		if first, err := f.ClaimFailure(t.Context(), claim); first != c.first || err != nil {
+			t.Errorf("claim %d: got %v, %v, want %v", i+1, first, err, c.first)
+		}
+	}
+}

@@ -26,7 +26,7 @@ func TestEncodingIsFixed(t *testing.T) {
 		encode(bucket{r, "job", records, eviction{}}),
 		encode(job{r, state, 1, []int{2}, 3, triggers, []claim{{"key", 1, "id"}}}),
 		encode(resumption{r, 1, Recovery{}}),
-		encode(jobShard{register: r, Jobs: map[string]*summary{"job": {state, records, 1, 2, 3, 4, 5}}}),
+		encode(jobShard{register: r, Jobs: map[string]*summary{"job": {state, records, 1, 2, 3, []int64{4}, 5}}}),
 		encode(schedulerList{r, map[string]heartbeat{"id": {owner, []byte{1}, 2}}}),
 		encode(triggerCounts{register: r, Counts: [buckets]uint32{1}}),
 		encode(lastFailure{r, runs.Failure{Run: records[0].run(), Reason: "why", Output: "text"}}))

@@ -61,7 +61,19 @@ func failureOf(r runs.Run, result runs.Result) runs.Failure {
 type claim struct {
 	Key   string `json:"k"`
 	Token uint64 `json:"t,string"`
-	By    string `json:"by"`
+	By    string `json:"by"` // empty for a silent claim
+}
+
+// addClaim reports whether added is the first claim for its failure, or a repeat of the one that notifies.
+func (j *job) addClaim(added claim) bool {
+	i := slices.IndexFunc(j.Claims, func(c claim) bool { return c.Key == added.Key && c.Token == added.Token })
+	if i < 0 {
+		j.Claims = head(slices.Insert(j.Claims, 0, added), maxClaims)
+		return true
+	}
+
+	j.Claims[i].By = cmp.Or(j.Claims[i].By, added.By)
+	return added.By != "" && j.Claims[i] == added
 }
 
 // ClaimFailure implements runs.Backend.
@@ -72,12 +84,12 @@ func (s *Store) ClaimFailure(ctx context.Context, c runs.Claim) (won bool, _ err
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	added := claim{Key: c.Key, Token: uint64(c.Token), By: c.ID.String()}
-	j, err := s.changeJob(ctx, c.Name, func(j *job) {
-		if !slices.ContainsFunc(j.Claims, func(c claim) bool { return c.Key == added.Key && c.Token == added.Token }) {
-			j.Claims = head(slices.Insert(j.Claims, 0, added), maxClaims)
-		}
-	})
-	if err != nil || !slices.Contains(j.Claims, added) {
+	if c.Silent {
+		added.By = ""
+	}
+
+	_, err := s.changeJob(ctx, c.Name, func(j *job) { won = j.addClaim(added) })
+	if err != nil || !won {
 		return false, err
 	}
 

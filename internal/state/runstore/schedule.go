@@ -173,6 +173,16 @@ func (h schedules) latestLate(s *runs.Schedule, now time.Time) time.Time {
 	return time.Time{}
 }
 
+// replaced reports whether at is from before the last change, and a later time is due in its place.
+func (h schedules) replaced(at, now time.Time) bool {
+	if toMillis(at) != h.DueAtChange {
+		return toMillis(at) < h.DueAtChange
+	}
+
+	s := parse(h.expr())
+	return s != nil && toMillis(s.Latest(now)) > h.Since
+}
+
 // addMissed appends the times after oldest, and up to newest, that are late, dropped or skipped and have no run
 // among all. It adds at most the latest limit times of each version.
 func (j *jobState) addMissed(all []runs.Run, now, oldest, newest time.Time, limit int) []runs.Run {
@@ -191,7 +201,7 @@ func (j *jobState) addMissed(all []runs.Run, now, oldest, newest time.Time, limi
 			r := runs.MissedRun(at)
 			r.Dropped = slices.Contains(j.Dropped, toMillis(at))
 			r = cmp.Or(j.skipped(r.Key), r)
-			if !listed[r.Key] && (r.Dropped || r.Outcome == runs.Skipped || !at.After(late)) {
+			if !listed[r.Key] && (r.Dropped || r.Outcome == runs.Skipped || !at.After(late) || j.replaced(at, now)) {
 				all, listed[r.Key] = append(all, r), true
 			}
 		}

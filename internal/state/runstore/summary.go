@@ -17,7 +17,7 @@ type summary struct {
 	Trimmed       int64    `json:"trimmed,omitempty"` // runs that were due or started up to then may be missing
 	LastSuccess   int64    `json:"success,omitempty"`
 	LastCompleted int64    `json:"completed,omitempty"`  // a scheduled time, which other runs may push out of Recent
-	Incomplete    int64    `json:"incomplete,omitempty"` // see runs.Job
+	Incomplete    []int64  `json:"incomplete,omitempty"` // the latest times that were reported, in order
 	ReportedAt    int64    `json:"reported,omitempty"`   // when a scheduler last reported such a time
 }
 
@@ -43,8 +43,12 @@ func (e *summary) add(r runs.Run) {
 	} else if at == e.LastCompleted {
 		e.LastCompleted = 0
 	}
-	if isResolved(r) && toMillis(runs.ScheduledTime(r.Key)) == e.Incomplete {
-		e.Incomplete, e.ReportedAt = 0, 0
+	if isResolved(r) {
+		resolved := toMillis(runs.ScheduledTime(r.Key))
+		e.Incomplete = slices.DeleteFunc(e.Incomplete, func(at int64) bool { return at == resolved })
+	}
+	if e.incomplete(r.StartedAt).IsZero() {
+		e.Incomplete, e.ReportedAt = nil, 0
 	}
 	slices.SortFunc(e.Recent, func(a, b record) int { return latestStartFirst(a.run(), b.run()) })
 	e.trim(runs.MaxRecent)
@@ -59,16 +63,18 @@ func (e *summary) addIncomplete(at, now time.Time) {
 		return
 	}
 
-	e.Incomplete = max(toMillis(e.incomplete(now)), toMillis(at))
+	e.Incomplete = append(e.Incomplete, toMillis(at))
+	slices.Sort(e.Incomplete)
+	e.Incomplete = e.Incomplete[max(len(e.Incomplete)-runs.MaxRecent, 0):]
 	e.ReportedAt = toMillis(now)
 }
 
 // incomplete returns runs.Job.Incomplete.
 func (e *summary) incomplete(now time.Time) time.Time {
-	if now.Sub(toTime(e.ReportedAt)) >= runs.IncompleteFor {
+	if len(e.Incomplete) == 0 || now.Sub(toTime(e.ReportedAt)) >= runs.IncompleteFor {
 		return time.Time{}
 	}
-	return toTime(e.Incomplete)
+	return toTime(slices.Max(e.Incomplete))
 }
 
 // trim keeps the n runs that started last. Unless space is short, it also keeps the latest scheduled time if that is

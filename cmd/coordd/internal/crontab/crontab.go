@@ -1,7 +1,7 @@
 // Package crontab parses, checks and converts a user's crontab. It reads commands as Debian's cron does, and CRON_TZ as
 // cronie does. In addition, a comment above each job gives its name and flags:
 //
-//	# coordd: billing --max-attempts 3
+//	# coordd: billing --retries 2
 //	0 2 * * * ./bill
 package crontab
 

@@ -30,7 +30,7 @@ func TestCronChecksAFile(t *testing.T) {
 		t.Errorf("got %+v, want a warning that TZ does not move the schedule", got)
 	}
 	for flags, want := range map[string]string{
-		"--max-attempt 3":     "did you mean --max-attempts",
+		"--retrie 3":          "did you mean --retries",
 		"--addr a:1":          "applies to all jobs",
 		"extra":               `unexpected "extra"`,
 		"--ttl 6s":            "invalid --kill-after 4s",

@@ -262,11 +262,11 @@ func TestCronCountsAttemptsOfAllSchedulers(t *testing.T) {
 	var schedulers []*process
 	for range 2 {
 		schedulers = append(schedulers, launch(t, "cron", "job", "*/2 * * * * *", "--addr", addr,
-			"--max-attempts", "3", "--catch-up", "100", "--", "sh", "-c", "exit 3"))
+			"--retries", "2", "--catch-up", "100", "--", "sh", "-c", "exit 3"))
 	}
 	for _, s := range schedulers {
 		eventually(t, changeTimeout, "a scheduler gives up twice", func() bool {
-			return strings.Count(s.out.String(), "giving up after 3 attempts") >= 2
+			return strings.Count(s.out.String(), "giving up after attempt 3") >= 2
 		})
 	}
 	listed := listRuns(t, addr, "job")

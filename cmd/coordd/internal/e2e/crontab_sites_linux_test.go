@@ -22,7 +22,7 @@ GREETING = "hello world"
 0/6 * * * * * ./work "$GREETING"
 # coordd: percent
 1/6 * * * * * ./work "$(tr a-z A-Z | paste -s -d +)" 2>/dev/null%one%100\%
-# coordd: retried --retry-delay 100ms
+# coordd: retried --retries 1 --retry-delay 100ms
 2/10 * * * * * [ $COORDD_RUN_ATTEMPT -gt 1 ] && ./work
 # coordd: flood
 3/10 * * * * * seq 100; printf '\%050000d' 0 >&2; ./work
@@ -34,7 +34,7 @@ GREETING = "hello world"
 0/3 * * * * * ./work
 ` + removedJob + `
 CRON_TZ=Asia/Tokyo
-# coordd: failing --max-attempts 2 --retry-delay 1s --keep-output --on-failure './work $COORDD_RUN_OUTCOME'
+# coordd: failing --retries 1 --retry-delay 1s --keep-output --on-failure './work $COORDD_RUN_OUTCOME'
 DAILY echo disk full >&2; exit 3
 # coordd: canceled
 DAILY ./work; sleep 300

@@ -68,7 +68,7 @@ func (m *model) checkControls(r runs.Run, id string) uint32 {
 		m.require(m.outcome(key) != runs.Canceled, "cancel: %v starts again", key)
 		return m.keys[key].attempts
 	}
-	// A scheduler with a higher limit may continue the first one, until the cluster has removed it.
+	// It continues its attempts.
 	if m.keys[key].trigger == id && m.outcome(key) != runs.Canceled {
 		return m.keys[key].attempts
 	}
@@ -95,9 +95,13 @@ func (m *model) hookStarted(c *caller, command string, env []string) {
 	m.logf("%s runs the %s hook for %v: %s", c.name, command, key, outcome)
 	m.require((command == "success") == (outcome == runs.Completed), "hook: %s for %s", command, outcome)
 	id := [2]any{key, lookupEnv(env, "COORDD_RUN_ATTEMPT")}
-	m.require(!m.reported[id] || m.down || m.starts[key] > int(m.mostAttempts[key]), "hook: %v is repeated", id)
+	cutOff := m.down || c.interrupts() // a program then closes its client
+	m.require(!m.reported[id] || cutOff || m.starts[key] > int(m.mostAttempts[key]), "hook: %v is repeated", id)
 	m.require(outcome != runs.Missed || !m.inPause(key), "hook: %v was skipped", key)
-	m.reported[id] = !m.down
+	m.reported[id] = !cutOff
+	if outcome != runs.Completed {
+		m.failureReported(key, strings.Contains(lookupEnv(env, "COORDD_RUN_MESSAGE"), "other times"))
+	}
 }
 
 // control makes one of the operator's calls.

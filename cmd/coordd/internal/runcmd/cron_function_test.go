@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -11,7 +12,6 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/internal/scheduler"
-	"github.com/coordd/coordd/leases/runs"
 )
 
 // This file adds the scheduler's other worker, Client.Cron, to TestCronSimulation. The model is the same.
@@ -26,17 +26,22 @@ func (s *simulation) usesFunction() bool {
 // closes its client at any other signal.
 func (p *simProcess) functionLoop(j *cronJob) func(context.Context, *client.Client) error {
 	j.updateHookEnv()
-	hook := func(command string, r client.CronRun) {
-		_ = j.runHook(command, scheduler.Event{Run: r.Run, TriggeredAt: r.Time})
+	hook := func(command string, r client.CronRun, more bool) {
+		_ = j.runHook(command, scheduler.Event{Run: r.Run, TriggeredAt: r.Time, More: more})
 	}
 	opts := []client.CronOption{
 		client.WithTTL(simTTL),
 		client.WithStartDelay(j.policy.StartDelay),
 		client.WithCatchUp(j.policy.CatchUp),
-		client.WithRetries(int(j.policy.MaxAttempts) - 1),
+		client.WithRetries(j.policy.Retries),
 		client.WithRetryDelay(j.policy.RetryDelay),
-		client.OnSuccess(func(_ context.Context, r client.CronRun) { hook(j.hooks.onSuccess, r) }),
-		client.OnFailure(func(_ context.Context, r client.CronRun, _ error) { hook(j.hooks.onFailure, r) }),
+		client.OnSuccess(func(_ context.Context, r client.CronRun) { hook(j.hooks.onSuccess, r, false) }),
+		client.OnFailure(func(_ context.Context, r client.CronRun, err error) {
+			hook(j.hooks.onFailure, r, strings.Contains(err.Error(), "other times"))
+		}),
+	}
+	if j.policy.NoRetry {
+		opts = append(opts, client.NoRetry())
 	}
 
 	return func(ctx context.Context, _ *client.Client) error {
@@ -81,12 +86,4 @@ func (p *simProcess) function(ctx context.Context, r client.CronRun) error {
 		panic("failed")
 	}
 	return errors.New("failed")
-}
-
-func (b simRuns) GetJob(ctx context.Context, lease string) (job runs.JobDetails, err error) {
-	err = b.call(func(s *simulation) error {
-		job, err = s.store.GetJob(ctx, lease)
-		return err
-	})
-	return job, err
 }

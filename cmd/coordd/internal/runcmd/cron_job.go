@@ -115,6 +115,7 @@ func (j *cronJob) Attempt(ctx context.Context, a scheduler.Attempt) scheduler.Re
 	j.once.trigger = a.Trigger
 	j.wait = cli.WaitFlag(a.Wait)
 	j.attempt = runs.Run{}
+	j.expired = a.Expired
 	j.startAttempt = func(ctx context.Context, c *client.Client, lease *client.Lease) (runs.Run, bool, error) {
 		return a.Start(ctx, func(ctx context.Context, o runs.StartOptions) (runs.Run, bool, error) {
 			return c.StartRun(ctx, lease, a.Key, o)

@@ -74,20 +74,21 @@ type caller struct {
 	key                    time.Time  // the one that coordd run must run, or zero
 	startDelay, retryDelay time.Duration
 	catchUp                int
-	maxAttempts            uint32
 
 	started, called time.Time // by its own clock
+	firstCall       time.Time
+	granted         time.Time // when it last got the lease
 	edit            edit      // as of that call
 	first           time.Time // it may run only later times
 	settled         time.Time // it need run only later times
 	attempt         time.Time // the key of its last attempt
 	chosen          time.Time // the same, without triggers
+	endedAt         time.Time // when its last command ended, or its result was recorded
 	canceledAt      time.Time // when that attempt was canceled
 	owed, owedSince time.Time // the time that it should start
-	retryFrom       time.Time // its retry delay ends between these
-	retryBy         time.Time
 
-	triggered          bool // its last attempt
+	lostSince map[time.Time]time.Time // the times that it should report
+
 	running, recording bool
 	succeeded          bool // its last command did all of its work
 	signals            []syscall.Signal
@@ -103,13 +104,20 @@ type keyState struct {
 	outcome  runs.Outcome
 	trigger  string // the latest that started it
 	last     bool   // a scheduler has reached its limit
+	failures uint32
+	byHand   bool // coordd run made the latest attempt, and reports to its own caller
+
+	retryFrom time.Time // the earliest end of the delay after a failure, at every site
 }
 
 // model checks the events of one job. Times are in UTC, so they can be map keys. It is not safe for concurrent use.
 type model struct {
 	controls
+	reports
 	offset time.Duration // of the cluster's clock from the hosts'
 	period time.Duration // of all schedules, or 0 if they differ
+
+	maxAttempts, maxFailures uint32 // of every scheduler
 
 	callers      []*caller
 	table        *timetable
@@ -118,12 +126,15 @@ type model struct {
 	edit         edit
 	editors      map[*caller]bool
 	keys         map[time.Time]keyState
-	mostAttempts map[time.Time]uint32 // a scheduler need not notice a clear, so these two ignore it
+	mostAttempts map[time.Time]uint32 // a scheduler need not notice a clear, so these three ignore it
+	givenUp      map[time.Time]bool
 	lastDone     time.Time
 	scheduled    map[time.Time]bool       // the keys that a schedule has started
 	expected     map[time.Time]*timetable // the times that must be listed
 	dropped      []time.Time
 	paused, down bool
+	refusing     bool      // no scheduler can start a key
+	retryBy      time.Time // when all retry delays have ended
 	excusedUntil time.Time // nothing has to start before then
 
 	property  string // if set, the only one that is checked
@@ -165,6 +176,7 @@ func (m *model) scheduleSet(c *caller, job runs.Job) {
 	if c.called.IsZero() {
 		c.first = slices.MinFunc([]time.Time{started, m.edit.since}, time.Time.Compare)
 		c.settled = c.first
+		c.firstCall = time.Now()
 	}
 	m.nextOwed(c) // what it has settled stays so after a change
 	c.called, c.edit = time.Now(), m.edit
@@ -216,7 +228,7 @@ func (m *model) change(c *caller, started time.Time, warnings string) {
 
 // backlog returns the times after from that c may run at now, in order.
 func (m *model) backlog(c *caller, from, now time.Time) (times []time.Time) {
-	reached := now.Add(min(-c.startDelay, m.offset))
+	reached := now.Add(min(0, m.offset))
 	at := c.table.latest(reached)
 	for ; at.After(from) && len(times) <= c.catchUp && reached.Sub(at) < 30*day; at = c.table.before(at) {
 		times = append(times, at)
@@ -232,13 +244,23 @@ func (m *model) nextOwed(c *caller) time.Time {
 	}
 	for _, at := range m.backlog(c, c.settled, time.Now()) {
 		key := c.edit.key(at)
-		if at.After(m.lastDone) && key.After(m.lastDone) && m.mostAttempts[key] < c.maxAttempts &&
+		if at.After(m.lastDone) && key.After(m.lastDone) && !m.givenUp[key] &&
 			!m.dismissed[key] && !m.inPause(key) {
 			return at
 		}
 		c.settled = at
 	}
 	return time.Time{}
+}
+
+// exhausted reports whether schedulers must not try a key again.
+func (m *model) exhausted(k keyState) bool {
+	return k.attempts >= m.maxAttempts || k.failures >= m.maxFailures
+}
+
+// startAt returns when c may start a time.
+func (c *caller) startAt(at time.Time) time.Time {
+	return at.Add(min(c.startDelay, c.table.interval(at)/2))
 }
 
 // attemptStarted handles a start that the cluster has recorded.
@@ -249,11 +271,14 @@ func (m *model) attemptStarted(c *caller, r runs.Run, trigger string) {
 	m.require(k.outcome != runs.Completed, "repeat: %v is completed", key)
 	m.require(!m.paused, "pause: %v starts", key)
 	attempts := m.checkControls(r, trigger)
-	m.require(!c.cron || attempts < c.maxAttempts, "attempts: %v has had %d", key, attempts)
+	m.require(!c.cron || attempts == 0 || !m.exhausted(k), "attempts: %v has had %d", key, attempts)
 	m.require(r.Attempt == attempts+1 && (r.Previous != "") == (k.attempts > 0), "record: %#v follows %v", r, k)
+	if c.cron && attempts > 0 {
+		m.require(!time.Now().Before(k.retryFrom), "sites: %s must wait until %v", c.name, k.retryFrom)
+	}
 	if c.cron && trigger == "" {
 		m.checkChoice(c, key)
-		c.chosen, c.retryFrom, c.retryBy = key, time.Time{}, time.Time{}
+		c.chosen = key
 	} else if !c.cron {
 		m.require(key.Equal(c.key), "due: got %v, want %v", key, c.key)
 	}
@@ -263,9 +288,16 @@ func (m *model) attemptStarted(c *caller, r runs.Run, trigger string) {
 		}
 		m.scheduled[key] = true
 	}
-	m.keys[key] = keyState{r.Attempt, runs.Interrupted, cmp.Or(trigger, k.trigger), r.Attempt == c.maxAttempts}
+	if attempts == 0 {
+		k.failures = 0
+	}
+	m.keys[key] = keyState{
+		attempts: r.Attempt, failures: k.failures, outcome: runs.Interrupted, trigger: cmp.Or(trigger, k.trigger),
+		last: c.cron && r.Attempt == m.maxAttempts, byHand: !c.cron,
+	}
+	m.givenUp[key] = m.givenUp[key] || m.exhausted(m.keys[key])
 	m.starts[key], m.mostAttempts[key] = m.starts[key]+1, max(m.mostAttempts[key], r.Attempt)
-	c.attempt, c.triggered, c.succeeded, c.canceledAt = key, trigger != "", false, time.Time{}
+	c.attempt, c.succeeded, c.canceledAt = key, false, time.Time{}
 	m.excuse(0)
 }
 
@@ -273,12 +305,12 @@ func (m *model) attemptStarted(c *caller, r runs.Run, trigger string) {
 func (m *model) checkChoice(c *caller, key time.Time) {
 	now := time.Now()
 	m.require(!key.After(now) && !key.After(m.now()), "clocks: %v has not come", key)
-	m.require(!key.Equal(c.chosen) || !now.Before(c.retryFrom), "delay: %s must wait until %v", c.name, c.retryFrom)
 
-	// It chooses before it waits for the lease, and again at its next time.
-	choices := slices.Concat(m.backlog(c, c.first, c.called), m.backlog(c, c.first, now))
-	m.require(slices.ContainsFunc(choices, func(at time.Time) bool { return c.edit.key(at).Equal(key) }),
-		"due: %v is not among %v", key, choices)
+	// Neither a wait for the lease nor a start delay lets it run a time that a single site would have dropped.
+	choices := slices.Concat(m.backlog(c, c.first, c.granted.Add(-time.Second)), m.backlog(c, c.first, now))
+	i := slices.IndexFunc(choices, func(at time.Time) bool { return c.edit.key(at).Equal(key) })
+	m.require(i >= 0, "due: %v is not among %v", key, choices)
+	m.require(i < 0 || !now.Before(c.startAt(choices[i])), "due: %v starts within the start delay", key)
 	m.require(now.Before(c.table.next(c.called.Add(time.Minute)).Add(2*promptly)), "due: %v is an old choice", key)
 
 	m.require(!key.Before(c.chosen), "order: %v follows %v", key, c.chosen)
@@ -303,6 +335,7 @@ func (m *model) commandEnded(c *caller, succeeded bool, sig syscall.Signal) {
 	m.require((sig != 0) == c.interrupts() || !c.canceledAt.IsZero(),
 		"drain: the command got signal %d after %v", sig, c.signals)
 	c.running, c.recording, c.succeeded = false, sig == 0, succeeded
+	c.endedAt = time.Now()
 	c.mustFail = len(c.signals) > 0 && !succeeded
 	m.excuse(0)
 }
@@ -322,23 +355,35 @@ func (m *model) resultRecorded(c *caller, r runs.Run, pauses bool) {
 	m.keys[key], m.paused = k, m.paused || pauses
 	if c.succeeded {
 		m.lastDone = latest(m.lastDone, key)
-	} else if c.cron && !c.triggered && c.recording && r.Attempt < c.maxAttempts {
-		shortest, longest := c.table.interval(key), c.table.interval(key)
-		if !key.After(c.edit.since) { // it may stand for any of c's times
-			other := c.table.interval(c.table.next(key))
-			shortest, longest = min(shortest, other), max(longest, other)
-		}
-		delay, n := c.retryDelay<<(r.Attempt-1), time.Duration(c.maxAttempts)
-		c.retryFrom, c.retryBy = time.Now().Add(min(delay, shortest/n)), time.Now().Add(min(delay, longest/n))
+	} else if c.recording && r.Outcome != runs.Canceled {
+		m.failed(c, key)
 	}
-	c.recording = false
+	c.recording, c.endedAt = false, time.Now()
+}
+
+// failed handles a failure of c's attempt. Its delay applies to all schedulers, whichever schedule they have.
+func (m *model) failed(c *caller, key time.Time) {
+	k := m.keys[key]
+	k.failures++
+	k.last = k.last || c.cron && m.exhausted(k)
+
+	const shortestInterval = 2 * time.Minute
+	delay := simRetryDelay << (k.failures - 1)
+	shortest := min(delay, cmp.Or(m.period, shortestInterval)/time.Duration(m.maxFailures))
+	k.retryFrom = time.Now().Add(shortest - time.Millisecond)
+	longest := min(delay, cmp.Or(m.period, day)/time.Duration(m.maxFailures))
+	m.retryBy = latest(m.retryBy, time.Now().Add(longest))
+
+	m.keys[key] = k
+	m.givenUp[key] = m.givenUp[key] || m.exhausted(k)
 }
 
 func (m *model) signaled(c *caller, sig syscall.Signal, holdsLease bool) {
 	m.logf("%s gets signal %d", c.name, sig)
 	c.signals, c.stopBy = append(c.signals, sig), time.Now().Add(promptly)
 	c.mayStart = holdsLease && !c.running && !c.recording && !c.interrupts()
-	c.mayFail = holdsLease && !c.running && m.keys[c.attempt].attempts > 0 && !c.succeeded // it may be recording that
+	finishing := holdsLease || time.Since(c.endedAt) < promptly
+	c.mayFail = finishing && !c.running && m.keys[c.attempt].attempts > 0 && !c.succeeded // it may be recording that
 }
 
 func (m *model) exited(c *caller, code int) {
@@ -360,11 +405,15 @@ func (m *model) exited(c *caller, code int) {
 // tick checks that no scheduler is idle while it should start a time or exit.
 func (m *model) tick() {
 	now := time.Now()
-	if m.paused || m.manuallyPaused() || m.down ||
+	if m.paused || m.manuallyPaused() || m.down || m.refusing ||
 		slices.ContainsFunc(m.callers, func(c *caller) bool { return c.running }) {
 		m.excuse(0)
 	}
 	for _, c := range m.callers {
+		if c.cron && !c.gone {
+			m.checkReports(c)
+		}
+
 		switch {
 		case c.gone || !c.cron:
 		case c.running || c.recording && m.down:
@@ -376,11 +425,17 @@ func (m *model) tick() {
 			m.checkQueue(c)
 			if owed := m.nextOwed(c); owed.IsZero() || !owed.Equal(c.owed) {
 				c.owed, c.owedSince = owed, now
-			} else if now.Sub(latest(c.owedSince, c.edit.key(owed), c.retryBy, m.excusedUntil)) > promptly {
+			} else if now.Sub(m.startBy(c, owed)) > promptly {
 				m.require(false, "liveness: %s does not start %v", c.name, owed)
 			}
 		}
 	}
+}
+
+// startBy returns from when nothing keeps c from starting the time that it owes.
+func (m *model) startBy(c *caller, owed time.Time) time.Time {
+	key := c.edit.key(owed)
+	return latest(c.owedSince, c.startAt(owed), key, m.retryBy, m.excusedUntil)
 }
 
 // checkList checks that a full listing accounts for every attempt and every time.

@@ -12,7 +12,6 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/internal/scheduler"
-	"github.com/coordd/coordd/leases/runs"
 )
 
 // hookFlags holds the commands that report a job's results.
@@ -59,7 +58,7 @@ func (j *cronJob) runHook(command string, e scheduler.Event) error {
 			"COORDD_RUN_OUTCOME="+string(r.Outcome),
 			"COORDD_RUN_EXIT_CODE="+fmt.Sprint(r.ExitCode),
 			"COORDD_RUN_SITE="+r.Owner.Site,
-			"COORDD_RUN_MESSAGE="+hookMessage(j.name, r, zone)),
+			"COORDD_RUN_MESSAGE="+e.Message(j.name, zone)),
 		Limits:   supervisor.Limits{MaxRuntime: timeout, Linger: timeout, Grace: time.Second},
 		Deadline: j.now().Add(2*timeout + time.Minute),
 	}, nil)
@@ -75,19 +74,4 @@ func (j *cronJob) runHook(command string, e scheduler.Event) error {
 		return errors.New(reason)
 	}
 	return nil
-}
-
-func hookMessage(name string, r runs.Run, zone *time.Location) string {
-	key := r.Key
-	if at := runs.ScheduledTime(key); !at.IsZero() {
-		key = at.In(zone).Format(time.RFC3339)
-	}
-
-	switch r.Outcome {
-	case runs.Failed:
-		return fmt.Sprintf("%s gave up on %s: attempt %d failed with exit code %d", name, key, r.Attempt, r.ExitCode)
-	case runs.Interrupted:
-		return fmt.Sprintf("%s gave up on %s: attempt %d was interrupted", name, key, r.Attempt)
-	}
-	return fmt.Sprintf("%s %s %s", name, r.Outcome, key)
 }

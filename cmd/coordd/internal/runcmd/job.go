@@ -60,6 +60,7 @@ type job struct {
 	waitEnd time.Time      // when --wait ends for the current term
 	// startAttempt, if set, replaces Client.StartRun.
 	startAttempt func(context.Context, *client.Client, *client.Lease) (runs.Run, bool, error)
+	expired      func() bool    // see scheduler.Attempt; may be nil
 	backend      leases.Backend // nil without a connection of its own
 	// Tests in virtual time set these to replace clock.System and supervisor.Start.
 	clock clock.Clock
@@ -214,6 +215,9 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		return term{err: j.acquireError(err), last: !retry, failed: retry}
 	}
 	j.accepted.Store(true)
+	if j.expired != nil && j.expired() {
+		return term{outcome: held, last: true}
+	}
 	j.holding = true
 	defer func() { j.holding = false }()
 	if j.elect {
@@ -242,15 +246,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 	s.stop()
 	if err != nil {
 		s.close()
-		tooLate := errors.Is(err, supervisor.ErrTooLate)
-		if err = j.startError(err); tooLate {
-			if j.once.key != "" {
-				c.AbandonRun(lease.Context(), lease, j.once.key, err)
-			}
-			return term{err: err, last: j.stopping}
-		}
-		_ = j.recordResult(c, lease, j.failure(cli.ExitCode(err), cli.OneLine(err))) // or it counts as interrupted
-		return term{outcome: failed, err: err, last: true}
+		return j.failedToExecute(c, lease, err)
 	}
 	ran, lost := j.now().Sub(startTime), lease.Err()
 	if result.Lost && lost == nil { // the command was terminated ahead of the deadline
@@ -267,6 +263,20 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		outcome: outcome, err: j.withSaveError(j.resultError(result, lost), saveErr), last: j.stopping,
 		failed: (code != 0 || saveErr != nil) && !result.Lost && !result.TimedOut, ran: ran,
 	}
+}
+
+// failedToExecute records that the command of a started attempt did not begin, and returns the term.
+func (j *job) failedToExecute(c *client.Client, lease *client.Lease, cause error) term {
+	err := j.startError(cause)
+	if errors.Is(cause, supervisor.ErrTooLate) {
+		if j.once.key != "" {
+			c.AbandonRun(lease.Context(), lease, j.once.key, err)
+		}
+		return term{err: err, last: j.stopping}
+	}
+
+	_ = j.recordResult(c, lease, j.failure(cli.ExitCode(err), cli.OneLine(err))) // or it counts as interrupted
+	return term{outcome: failed, err: err, last: true}
 }
 
 // failedToStart returns the term for an error between the grant and the command's start.

@@ -2207,8 +2207,9 @@ type ClaimFailureRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Lease         string                 `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Token         uint64                 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"` // of the key's last attempt, or 0
-	Id            string                 `protobuf:"bytes,4,opt,name=id,proto3" json:"id,omitempty"`        // 32 random hex digits; keep them across retries
+	Token         uint64                 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"`   // of the key's last attempt, or 0
+	Id            string                 `protobuf:"bytes,4,opt,name=id,proto3" json:"id,omitempty"`          // 32 random hex digits; keep them across retries
+	Silent        bool                   `protobuf:"varint,5,opt,name=silent,proto3" json:"silent,omitempty"` // the caller sends no notification, so a later claim that does still counts as the first
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2269,6 +2270,13 @@ func (x *ClaimFailureRequest) GetId() string {
 		return x.Id
 	}
 	return ""
+}
+
+func (x *ClaimFailureRequest) GetSilent() bool {
+	if x != nil {
+		return x.Silent
+	}
+	return false
 }
 
 type ClaimFailureResponse struct {
@@ -2487,12 +2495,13 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\bversions\x18\x01 \x03(\v2*.coordd.v1.HeartbeatResponse.VersionsEntryR\bversions\x1a;\n" +
 	"\rVersionsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"c\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"{\n" +
 	"\x13ClaimFailureRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05token\x18\x03 \x01(\x04R\x05token\x12\x0e\n" +
-	"\x02id\x18\x04 \x01(\tR\x02id\",\n" +
+	"\x02id\x18\x04 \x01(\tR\x02id\x12\x16\n" +
+	"\x06silent\x18\x05 \x01(\bR\x06silent\",\n" +
 	"\x14ClaimFailureResponse\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\bR\x05first*\x8f\x02\n" +
 	"\n" +
