@@ -12,6 +12,7 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/internal/scheduler"
+	"github.com/coordd/coordd/leases/runs"
 )
 
 // hookFlags holds the commands that report a job's results.
@@ -56,7 +57,7 @@ func (j *cronJob) runHook(command string, e scheduler.Event) error {
 		Env: append(slices.Concat(os.Environ(), *j.hookEnv.Load(), runEnv(r, e.TriggeredAt, zone)),
 			"COORDD_LEASE="+j.name,
 			"COORDD_RUN_OUTCOME="+string(r.Outcome),
-			"COORDD_RUN_EXIT_CODE="+fmt.Sprint(r.ExitCode),
+			"COORDD_RUN_EXIT_CODE="+fmt.Sprint(hookExitCode(r)),
 			"COORDD_RUN_SITE="+r.Owner.Site,
 			"COORDD_RUN_MESSAGE="+e.Message(j.name, zone)),
 		Limits:   supervisor.Limits{MaxRuntime: timeout, Linger: timeout, Grace: time.Second},
@@ -74,4 +75,13 @@ func (j *cronJob) runHook(command string, e scheduler.Event) error {
 		return errors.New(reason)
 	}
 	return nil
+}
+
+// hookExitCode returns 0 only for a completed run, because monitors read that as a success.
+func hookExitCode(r runs.Run) uint8 {
+	if r.ExitCode == 0 && r.Outcome != runs.Completed {
+		return 1
+	}
+
+	return r.ExitCode
 }
