@@ -94,6 +94,8 @@ func (m *model) hookStarted(c *caller, command string, env []string) {
 	key, outcome := keyOf(lookupEnv(env, "COORDD_RUN_KEY")), runs.Outcome(lookupEnv(env, "COORDD_RUN_OUTCOME"))
 	m.logf("%s runs the %s hook for %v: %s", c.name, command, key, outcome)
 	m.require((command == "success") == (outcome == runs.Completed), "hook: %s for %s", command, outcome)
+	exitCode := lookupEnv(env, "COORDD_RUN_EXIT_CODE")
+	m.require(command == "success" || exitCode != "0", "hook: exit code 0 for %s", outcome)
 	id := [2]any{key, lookupEnv(env, "COORDD_RUN_ATTEMPT")}
 	cutOff := m.down || c.interrupts() // a program then closes its client
 	m.require(!m.reported[id] || cutOff || m.starts[key] > int(m.mostAttempts[key]), "hook: %v is repeated", id)
