@@ -96,6 +96,17 @@ func (s checkpointBackend) Put(
 		r, err = s.put(ctx, p, strict(want))
 	}
 	s.cfg.Journal.RecordRejected(p, err)
+	return s.writeResponse(r, err)
+}
+
+// writeResponse reports an unconfirmed write on a stopping member as an unknown outcome. The member may have cut the
+// wait short, and a client retries only that error at another member.
+func (s *Syncer) writeResponse(r peers.Receipt, err error) (peers.Receipt, error) {
+	stopping := s.leaving.Load() || s.ctx.Err() != nil
+	if stopping && errors.Is(err, peers.ErrUnconfirmed) {
+		return peers.Receipt{}, fmt.Errorf("%w: %s is stopping", leases.ErrUnknownOutcome, s.cfg.Name)
+	}
+
 	return r, err
 }
 
@@ -132,9 +143,10 @@ func (s checkpointBackend) Drop(
 	}
 	ctx, stop := s.callContext(ctx)
 	defer stop()
-	return s.confirm(ctx, d.Key, func(done func(peers.Receipt, error)) func() {
+	r, err := s.confirm(ctx, d.Key, func(done func(peers.Receipt, error)) func() {
 		return s.checkpoints.Drop(d.Key, d.Dots, strict(want), done)
 	})
+	return s.writeResponse(r, err)
 }
 
 // Get implements checkpoints.Backend.
