@@ -103,7 +103,9 @@ func (w *cronWorker) execute(ctx context.Context, l *Lease, run CronRun) schedul
 		<-ctx.Done()
 	}
 	leaseErr := l.Err()
-	cause := cmp.Or(context.Cause(ctx), leaseErr)
+
+	// Close ends the function's calls before it ends ctx.
+	cause := cmp.Or(context.Cause(ctx), leaseErr, context.Cause(w.client.callsCtx))
 
 	r := scheduler.Result{Run: run.Run}
 	switch {

@@ -98,7 +98,7 @@ func (s *Scheduler) notify(t task, r Result) {
 	case r.Outcome == Completed:
 		event.Run.Outcome = runs.Completed
 		s.hooks.add(event)
-	case r.Outcome.ran(), r.Run.GaveUp():
+	case r.Outcome.ran(), t.triggered && r.Run.GaveUp(): // the monitor finds scheduled times itself
 		s.monitor.attemptEnded(event)
 	}
 }

@@ -162,7 +162,7 @@ func (m *monitor) check(ctx context.Context) error {
 	}
 	if m.since.IsZero() {
 		m.since = time.Now()
-		m.checked = lastCompleted(job)
+		m.checked = lastDecided(job)
 	}
 
 	limits := m.cutoffs(job, now)
@@ -184,10 +184,10 @@ func (m *monitor) check(ctx context.Context) error {
 	return nil
 }
 
-// lastCompleted returns the latest completed time among the recent runs, or zero.
-func lastCompleted(job runs.Job) (at time.Time) {
+// lastDecided returns the latest time among the recent runs that is completed or given up, or zero.
+func lastDecided(job runs.Job) (at time.Time) {
 	for _, r := range job.Recent {
-		if r.Outcome == runs.Completed {
+		if r.Outcome == runs.Completed || r.GaveUp() {
 			at = latest(at, runs.ScheduledTime(r.Key))
 		}
 	}
@@ -256,9 +256,11 @@ func isDueBy(r runs.Run, limit time.Time) bool {
 	return !at.IsZero() && !at.After(limit)
 }
 
-// isSettled reports whether r is completed or reported, or an operator has dealt with it.
+// isSettled reports whether r is completed or reported, or an operator has dealt with it. An evicted time may be
+// completed, so it counts too.
 func (m *monitor) isSettled(r runs.Run) bool {
-	return r.Outcome.Final() || r.Outcome == runs.Cleared || r.Dropped || m.settled[idOf(r)]
+	byOperator := r.Outcome == runs.Cleared || r.Dropped
+	return r.Outcome.Final() || r.Outcome == runs.Evicted || byOperator || m.settled[idOf(r)]
 }
 
 func (m *monitor) settle(r runs.Run) {

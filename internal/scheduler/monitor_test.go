@@ -45,6 +45,7 @@ func TestDailyJobIsReportedLongBeforeItsNextTime(t *testing.T) {
 		"no start":                {want: "job missed " + key},
 		"no retry":                {outcome: runs.Interrupted, want: "job gave up on " + key + ": attempt 1 was interrupted"},
 		"no access":               {err: leases.ErrDenied, want: fmt.Sprintf("job may have missed %s: %v", key, leases.ErrDenied)},
+		"evicted":                 {outcome: runs.Evicted},
 		"long run":                {outcome: runs.Started},
 		"no need for the cluster": {outcome: runs.Completed, err: leases.ErrDenied},
 	} {

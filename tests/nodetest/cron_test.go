@@ -20,6 +20,7 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/tokens/guard"
+	"github.com/coordd/coordd/transport"
 )
 
 // TestCronSimulation covers the choice of times and the operator's controls. These tests cover what is particular to
@@ -297,5 +298,100 @@ func TestCronEndsOnlyIfRefusedFromTheStart(t *testing.T) {
 		time.Sleep(90 * time.Second)
 		member.refusing.Store(false)
 		receiveWithin(t, time.Minute, ran)
+	})
+}
+
+func TestCronRetriesARunAfterADeployThatChangesTheSchedule(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		cluster := coorddtest.New(t)
+
+		old, stop := context.WithCancel(t.Context())
+		defer stop()
+		<-startCron(old, cluster.Client(), func(ctx context.Context, _ client.CronRun) error {
+			stop()
+			<-ctx.Done()
+			return ctx.Err()
+		}, client.WithDrain(0))
+
+		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+		defer cancel()
+
+		succeed, ran := sendRuns()
+		if err := cluster.Client().Cron(ctx, "job", "30 * * * *", succeed); err != nil {
+			t.Fatal(err)
+		}
+		if r := receiveWithin(t, time.Second, ran); r.Attempt != 2 || len(ran) > 0 {
+			t.Errorf("got attempt %d and %d more runs, want only attempt 2", r.Attempt, len(ran))
+		}
+	})
+}
+
+func TestCronDoesNotReportOldFailuresAfterARestart(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		c := coorddtest.New(t).Client()
+		fail := func(context.Context, client.CronRun) error { return errors.New("no ledger") }
+
+		reported := map[string]bool{}
+		onFailure := client.OnFailure(func(_ context.Context, r client.CronRun, _ error) {
+			if reported[r.Key] {
+				t.Errorf("key %s is reported again", r.Key)
+			}
+			reported[r.Key] = true
+		})
+
+		// The first scheduler reports more failures than the cluster remembers.
+		for _, lifetime := range []time.Duration{70 * time.Second, 10 * time.Second} {
+			ctx, cancel := context.WithTimeout(t.Context(), lifetime)
+			_ = c.Cron(ctx, "job", "* * * * * *", fail, client.WithCatchUp(100), onFailure)
+			cancel()
+		}
+
+		if len(reported) < 75 {
+			t.Errorf("got %d reports, want one for each second", len(reported))
+		}
+	})
+}
+
+// A scheduled function that got such an error would fail, and not be retried.
+func TestSavesInProgressSurviveRestartsOfTheMembers(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		cfg := TwoSites()
+		cfg.SiteRoundTrip = 30 * time.Millisecond
+		c := New(t, cfg)
+		c.waitRedundant()
+
+		c.place("app", "a")
+		conn, err := transport.Dial(transport.DialConfig{Addrs: c.Addrs(), Network: c.Net.Host("app")})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+
+		app := client.New(conn, client.WithClock(clock.NewRuntime()))
+		defer briefly(app.Close)
+
+		var done atomic.Bool
+		ended := make(chan error, 1)
+		go func() {
+			ended <- app.Run(t.Context(), "job", func(ctx context.Context) error {
+				lease, _ := client.FromContext(ctx)
+				checkpoint, err := app.Checkpoint(ctx, lease)
+				for err == nil && !done.Load() {
+					err = checkpoint.Put(ctx, []byte("progress"))
+				}
+				return err
+			})
+		}()
+
+		for i := range cfg.Nodes {
+			time.Sleep(4 * time.Second)
+			c.Stop(i)
+			c.Restart(i)
+		}
+		done.Store(true)
+
+		if err := receiveWithin(t, time.Minute, ended); err != nil {
+			t.Error(err)
+		}
 	})
 }

@@ -175,6 +175,14 @@ func (m *model) scheduleSet(c *caller, job runs.Job) {
 	}
 	if c.called.IsZero() {
 		c.first = slices.MinFunc([]time.Time{started, m.edit.since}, time.Time.Compare)
+
+		// It also retries an unfinished run of the old schedule.
+		carried := m.keys[m.edit.carried]
+		unfinished := carried.outcome == runs.Interrupted || carried.outcome == runs.Failed
+		if unfinished && !carried.last {
+			c.first = c.table.latest(c.first).Add(-1)
+		}
+
 		c.settled = c.first
 		c.firstCall = time.Now()
 	}
