@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -51,6 +52,12 @@ func TestRunOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	want(command(t, "run", "billing", "--addr", addr, "--once", "e", script), cli.ExitNotExecutable, "", "#!/bin/sh")
+
+	// A scheduled script must not take coordd for a second copy of itself.
+	const countCopies = `exec sh -c "cat /proc/[0-9]*/cmdline 2>/dev/null | grep -zc '^$0' || true"`
+	name := fmt.Sprint("nightly-", os.Getpid())
+	want(command(t, "run", "sync", "--addr", addr, "--schedule", "* * * * *",
+		"--", "sh", "-c", countCopies, name), 0, "0", "")
 
 	// Processes that outlive the command may finish, but must not be cut short.
 	want(command(t, args("d", "sleep 300 &", "--linger", "100ms")...), cli.ExitUnsaved, "d 1 .", "terminated processes")

@@ -145,6 +145,7 @@ func (j *job) run(ctx context.Context, loop func(context.Context, *client.Client
 		return err
 	}
 	if j.schedule.Schedule != nil {
+		supervisor.HideCommand()
 		if warning := j.schedule.ZoneWarning(time.Now(), !j.quiet); warning != "" {
 			j.warnf("%s", warning)
 		}

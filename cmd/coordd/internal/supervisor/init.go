@@ -40,6 +40,7 @@ func runAsInit() {
 	if err != nil {
 		return
 	}
+	HideCommand()
 	go func() {
 		for sig := range signals {
 			unix.Kill(child, sig.(syscall.Signal))

@@ -22,7 +22,7 @@ type Limits struct {
 	Grace      time.Duration // time between SIGTERM and SIGKILL
 	MaxRuntime time.Duration // send SIGTERM after this long; 0 means no limit
 	Linger     time.Duration // time for the remaining processes to finish after the command exits
-	Settle     time.Duration // how long after a success a signal counts for Result.Signal; 0 disables that
+	Settle     time.Duration // how long after the exit a signal counts for Result.Signal; 0 disables that
 }
 
 // LimitsFor returns the default limits for a TTL.

@@ -11,6 +11,7 @@ import (
 	"runtime"
 	"slices"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
@@ -39,6 +40,7 @@ type process struct {
 
 	lingerEnd     clock.Instant    // when the processes that outlive the command get SIGTERM
 	lingerWarning <-chan time.Time // nil while the command runs
+	agentsStopped bool
 }
 
 // serve is the main function of the supervisor process.
@@ -231,12 +233,43 @@ func (p *process) linger(now clock.Instant) {
 	case step != wait:
 		p.terminate(now)
 	default:
+		p.stopAgents()
 		return
 	}
 
 	p.cutShort = true
 	p.tree.signal(unix.SIGTERM)
 	p.tree.signal(unix.SIGCONT)
+}
+
+// agents are daemons that gpg and ssh use for their keys. They do none of a job's work, and never exit on their own.
+var agents = []string{"gpg-agent", "dirmngr", "keyboxd", "ssh-agent"}
+
+// stopAgents asks the remaining processes to exit, if all are agents. It does so only once, which lets gpg-agent finish
+// serving any other job.
+func (p *process) stopAgents() {
+	if p.agentsStopped {
+		return
+	}
+
+	remaining := children(os.Getpid())
+	delete(remaining, int(p.witness))
+	for pid := range remaining {
+		if !slices.Contains(agents, processName(pid)) {
+			return
+		}
+	}
+
+	p.agentsStopped = true
+	for pid := range remaining {
+		unix.Kill(pid, unix.SIGTERM)
+	}
+}
+
+// processName returns the name of a process's program, or "" if that is unknown.
+func processName(pid int) string {
+	name, _ := os.ReadFile(fmt.Sprintf("/proc/%d/comm", pid))
+	return strings.TrimSpace(string(name))
 }
 
 // terminate sends SIGTERM because the lease is expiring or MaxRuntime was reached.
@@ -283,7 +316,7 @@ func (p *process) finish() {
 		k = reportTimedOut
 	case p.cutShort:
 		p.report(reportCutShort, 0)
-	case *p.tree.status == 0:
+	default:
 		// A program that signals one process after another may have reached the command first. No
 		// event shows that it is still at work, so this can only be a delay.
 		time.Sleep(p.plan.limits.Settle)

@@ -19,7 +19,6 @@
 package supervisor
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -408,8 +407,8 @@ func (t *Tree) warnAbout(pid int, format string) {
 	}
 
 	process := fmt.Sprintf("process %d", pid)
-	if name, err := os.ReadFile(fmt.Sprintf("/proc/%d/comm", pid)); err == nil {
-		process += fmt.Sprintf(" (%q)", bytes.TrimSpace(name))
+	if name := processName(pid); name != "" {
+		process += fmt.Sprintf(" (%q)", name)
 	}
 
 	t.warnf(format, process)

@@ -459,12 +459,18 @@ func TestLeftoverProcessesGetTermThenKill(t *testing.T) {
 func TestBackgroundWorkIsPartOfTheRun(t *testing.T) {
 	t.Parallel()
 
+	agent := filepath.Join(t.TempDir(), "gpg-agent")
+	if err := os.Symlink("/bin/sleep", agent); err != nil {
+		t.Fatal(err)
+	}
+
 	for name, tc := range map[string]struct {
 		script, limit, line string
 		code                int
 	}{
 		"after a success":      {"(sleep 1.5; echo done) &", "0s", "done", 0},
 		"after a failure":      {"(sleep 1.5; echo done) & exit 3", "0s", "done", 3},
+		"except for an agent":  {agent + " 100 & (sleep 1.5; kill -0 $! && echo in use) &", "0s", "in use", 0},
 		"until the time limit": {"sleep 100 &", "8s", `("sleep"), which it has started`, codeTimedOut},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -914,11 +920,11 @@ func TestResultReportsStopSignals(t *testing.T) {
 				if signal.Ignored(sig) { // the test runs in a script's background
 					continue
 				}
-				if c.settle != "1ns" && i > 0 {
+				if c.settle != "1ns" && i > 1 {
 					break
 				}
 				x := wrapScript(t, []string{settleVar + "=" + c.settle},
-					`trap "exit 0" TERM HUP INT QUIT; echo ready; echo $$; while :; do :; done`)
+					fmt.Sprintf(`trap "exit %d" TERM HUP INT QUIT; echo ready; echo $$; while :; do :; done`, i%2))
 				x.ready()
 				command, _ := strconv.Atoi(x.line())
 				pids := children(x.supervisor())
