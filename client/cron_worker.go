@@ -158,12 +158,22 @@ func (w *cronWorker) describeFailure(ctx context.Context, e scheduler.Event) err
 	defer cancel()
 
 	backend, _ := w.client.Runs() // the scheduler has used it
-	job, err := backend.GetJob(ctx, w.name)
-	last := job.LastFailure
-	if err != nil || last.Run.Token != r.Token || last.Reason == "" {
-		return summary
+	for n := 1; ctx.Err() == nil; n++ {
+		job, err := backend.GetJob(ctx, w.name)
+		last := job.LastFailure
+		if last.Run.Token == r.Token && last.Reason != "" {
+			return fmt.Errorf("%w: %s", summary, last.Reason)
+		}
+
+		// A member stores the reason just after the result.
+		pending := err == nil && r.CountsAsFailure() && last.Run.Token <= r.Token
+		if !pending {
+			break
+		}
+		sleep(ctx, w.client.clock, backoff(n, maxRequestTimeout))
 	}
-	return fmt.Errorf("%w: %s", summary, last.Reason)
+
+	return summary
 }
 
 func (w *cronWorker) callBack(ctx context.Context, e scheduler.Event, f func(context.Context, CronRun)) {

@@ -73,6 +73,24 @@ func (f *fixture) grant(key string) runs.Holder {
 	}
 }
 
+// Start also waits for the update of the list that follows a skipped start, because that reads f.now.
+func (f *fixture) Start(ctx context.Context, h runs.Holder, o runs.StartOptions) (runs.Run, bool, error) {
+	r, started, err := f.Store.Start(ctx, h, o)
+	for r.Outcome == runs.Completed && f.isWritingList(h.Name) {
+		time.Sleep(time.Millisecond)
+	}
+
+	return r, started, err
+}
+
+func (f *fixture) isWritingList(lease string) bool {
+	q := &f.queues[shardOf(lease)]
+	q.mu.Lock()
+	defer q.mu.Unlock()
+
+	return q.writing
+}
+
 // complete runs a key unless it is completed, and reports whether it ran.
 func (f *fixture) complete(t *testing.T, key string) bool {
 	t.Helper()
