@@ -45,7 +45,7 @@ func (d Dialect) text(s string) any {
 // statements holds the SQL that a guard sends.
 type statements struct {
 	// share and exclusive lock the fence row until the transaction ends and return its token. In
-	// PostgreSQL, share also returns the transaction ID.
+	// PostgreSQL, share takes the token, fails on a mismatch and returns the transaction ID instead.
 	share, exclusive string
 	// save sets a savepoint after share, and release fails if the transaction has ended since. They
 	// are empty in PostgreSQL, where insertMarker compares the transaction ID.
@@ -81,7 +81,7 @@ func (d Dialect) statements(t settings) statements {
 			` SELECT ?::text, ?::bigint, ?::text, ?::text WHERE txid_current_if_assigned() = ?::bigint`
 		s.useOnConflict()
 		s.numberParams()
-		s.useAdvisoryLock(t.idle)
+		s.useFunctions(t.idle)
 	case MySQL:
 		s.share = s.readFence + ` LOCK IN SHARE MODE`
 		s.exclusive = s.readFence + ` FOR UPDATE`
@@ -98,12 +98,11 @@ func (d Dialect) statements(t settings) statements {
 		s.exclusive = s.share
 		s.useSavepoint()
 		s.useOnConflict()
-		s.raise = `INSERT INTO coordd_fence AS f (scope, token) VALUES (?, ?)` + neverLower
+		s.raise = `INSERT INTO coordd_fence AS f (scope, token) VALUES (?, ?)` +
+			` ON CONFLICT (scope) DO UPDATE SET token = excluded.token WHERE f.token < excluded.token`
 	}
 	return s
 }
-
-const neverLower = ` ON CONFLICT (scope) DO UPDATE SET token = excluded.token WHERE f.token < excluded.token`
 
 // useOnConflict adds the clauses that PostgreSQL and SQLite share.
 func (s *statements) useOnConflict() {
@@ -129,28 +128,18 @@ func (s *statements) useSessionTimeouts(idle time.Duration) {
 	s.restoreTimeouts = `SET SESSION wait_timeout = @coordd_wait, SESSION net_write_timeout = @coordd_write, @coordd_wait = NULL, @coordd_write = NULL`
 }
 
-// useAdvisoryLock sets PostgreSQL's fence statements. PostgreSQL grants shared row locks while an
-// exclusive request waits, which can starve a claim, so each statement first takes a fair advisory
-// lock. Safety depends only on the row lock.
-//
-// The statements also set timeouts that last until the transaction ends. A server that is blocked
-// on sending a result is not idle, so that case needs tcp_user_timeout.
-func (s *statements) useAdvisoryLock(idle time.Duration) {
-	timeouts := ""
+// useFunctions sets PostgreSQL's fence statements. See postgresql.sql.
+func (s *statements) useFunctions(idle time.Duration) {
+	s.raise = `SELECT coordd_claim($1, $2)`
+	s.share = fmt.Sprintf(`SELECT txid_current() FROM coordd_guard($1, $2, %d)`, idle/time.Second)
+
+	// The marker lookup takes the same locks as coordd_claim.
+	gate := `pg_advisory_xact_lock(hashtextextended('coordd_fence ' || $1::text, 0))`
 	if idle != 0 {
-		timeouts = fmt.Sprintf(
-			`set_config('idle_in_transaction_session_timeout', '%d', true), set_config('tcp_user_timeout', '%[1]d', true), `,
-			idle.Milliseconds(),
-		)
+		gate += fmt.Sprintf(`, set_config('idle_in_transaction_session_timeout', '%d', true)`, idle.Milliseconds())
 	}
-	gate := `WITH gate AS MATERIALIZED (SELECT ` + timeouts + `%s(hashtextextended('coordd_fence ' || $1::text, 0))) `
-	const locked = ` FROM coordd_fence f, gate WHERE f.scope = $1::text `
-	exclusive := fmt.Sprintf(gate, "pg_advisory_xact_lock")
-	s.share = fmt.Sprintf(gate, "pg_advisory_xact_lock_shared") + `SELECT f.token, txid_current()` + locked +
-		`FOR SHARE OF f`
-	s.exclusive = exclusive + `SELECT f.token` + locked + `FOR UPDATE OF f`
-	s.raise = exclusive + `INSERT INTO coordd_fence AS f (scope, token) SELECT $1::text, $2::bigint FROM gate` +
-		neverLower
+	s.exclusive = `WITH gate AS MATERIALIZED (SELECT ` + gate + `)` +
+		` SELECT f.token FROM coordd_fence f, gate WHERE f.scope = $1::text FOR UPDATE OF f`
 }
 
 // numberParams replaces each ? with $1, $2 and so on.

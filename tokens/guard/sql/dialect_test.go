@@ -19,9 +19,9 @@ func TestStatementsMatchDialect(t *testing.T) {
 		want    map[string]string
 	}{
 		{PostgreSQL, map[string]string{
-			"share":         `WITH gate AS MATERIALIZED (SELECT pg_advisory_xact_lock_shared(hashtextextended('coordd_fence ' || $1::text, 0))) SELECT f.token, txid_current() FROM coordd_fence f, gate WHERE f.scope = $1::text FOR SHARE OF f`,
+			"share":         `SELECT txid_current() FROM coordd_guard($1, $2, 0)`,
 			"exclusive":     `WITH gate AS MATERIALIZED (SELECT pg_advisory_xact_lock(hashtextextended('coordd_fence ' || $1::text, 0))) SELECT f.token FROM coordd_fence f, gate WHERE f.scope = $1::text FOR UPDATE OF f`,
-			"raise":         `WITH gate AS MATERIALIZED (SELECT pg_advisory_xact_lock(hashtextextended('coordd_fence ' || $1::text, 0))) INSERT INTO coordd_fence AS f (scope, token) SELECT $1::text, $2::bigint FROM gate ON CONFLICT (scope) DO UPDATE SET token = excluded.token WHERE f.token < excluded.token`,
+			"raise":         `SELECT coordd_claim($1, $2)`,
 			"insertMarker":  `INSERT INTO coordd_fence_write (scope, token, slot, write_id) SELECT $1::text, $2::bigint, $3::text, $4::text WHERE txid_current_if_assigned() = $5::bigint ON CONFLICT (scope, token, slot) DO UPDATE SET write_id = excluded.write_id`,
 			"deleteMarkers": `DELETE FROM coordd_fence_write WHERE scope = $1 AND token < $2`,
 			"insert":        `INSERT INTO coordd_document (data, last_fencing_token, last_fencing_scope, last_fencing_write, id) VALUES ($1, $2, $3, $4, $5) ON CONFLICT (id) DO NOTHING`,
@@ -70,8 +70,8 @@ func TestSchemaUsesConfiguredNames(t *testing.T) {
 				t.Errorf("%v: the schema has no %q:\n%s", d, want, all)
 			}
 		}
-		if strings.Count(all, ";\n") != 3 || strings.Contains(all, "{") {
-			t.Errorf("%v: want three statements without placeholders:\n%s", d, all)
+		if strings.Count(all, "CREATE TABLE") != 3 || strings.Contains(all, "{") {
+			t.Errorf("%v: want three tables without placeholders:\n%s", d, all)
 		}
 	}
 	if got := Schema(0); got != "" {

@@ -12,6 +12,7 @@
 //		})
 //	})
 //
+// Protect guards a PostgreSQL transaction that you began yourself, for example with pgx or GORM.
 // A Guard also implements guard.Documents on its own table (see Table).
 //
 // # Guarantees
@@ -22,7 +23,7 @@
 // guarded transaction. Except in SQLite, the server ends the transaction of a stopped holder (see
 // IdleTimeout).
 //
-// Each transaction also writes a random ID, its commit marker, to coordd_fence_write. If COMMIT
+// WithinTx also writes a random ID, its commit marker, to coordd_fence_write. If COMMIT
 // gets no response, the guard takes the fence's exclusive lock to wait for the transaction, and
 // then looks for the marker. If it is missing, the guard retries the transaction. The outcome stays
 // unknown if that lookup fails or a newer holder claims first.

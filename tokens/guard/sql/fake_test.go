@@ -92,7 +92,7 @@ func (c *fakeConn) ExecContext(_ context.Context, query string, args []driver.Na
 	word := strings.Fields(query)[0]
 	isMarker := strings.HasPrefix(query, "INSERT INTO coordd_fence_write ") &&
 		strings.Contains(query, "txid_current_if_assigned() = $5::bigint")
-	isClaim := strings.Contains(query, "INSERT INTO coordd_fence ")
+	isClaim := strings.Contains(query, "coordd_claim(")
 	switch {
 	case isMarker:
 		word = "MARKER"
@@ -120,7 +120,7 @@ func (c *fakeConn) ExecContext(_ context.Context, query string, args []driver.Na
 func (c *fakeConn) QueryContext(_ context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
 	word := "READ"
 	switch {
-	case strings.HasSuffix(query, "FOR SHARE OF f"):
+	case strings.Contains(query, "coordd_guard("):
 		word = "SHARE"
 	case strings.HasSuffix(query, "FOR UPDATE OF f"):
 		word = "LOCK"
@@ -134,8 +134,12 @@ func (c *fakeConn) QueryContext(_ context.Context, query string, args []driver.N
 	case strings.Contains(query, "FROM coordd_fence_write"):
 		id, found := c.markers[args[2].Value.(string)]
 		return &fakeRow{values: []driver.Value{id}, none: !found}, nil
+	case word == "SHARE" && int64(c.fence) > args[1].Value.(int64):
+		return nil, detailedError{stateStale, c.fence.String()}
+	case word == "SHARE" && int64(c.fence) < args[1].Value.(int64):
+		return nil, detailedError{stateUnclaimed, c.fence.String()}
 	case word == "SHARE":
-		return &fakeRow{values: []driver.Value{int64(c.fence), c.id}, none: c.fence == 0}, nil
+		return &fakeRow{values: []driver.Value{c.id}}, nil
 	}
 	return &fakeRow{values: []driver.Value{int64(c.fence)}, none: c.fence == 0}, nil
 }
@@ -161,6 +165,11 @@ func (c *fakeConn) Commit() error {
 }
 
 func (c *fakeConn) Rollback() error { return c.record("ROLLBACK", "ROLLBACK") }
+
+type detailedError struct {
+	pgError
+	Detail string
+}
 
 // fakeRow is a result with at most one row.
 type fakeRow struct {

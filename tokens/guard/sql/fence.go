@@ -66,7 +66,8 @@ func (f fence) raise(ctx context.Context, q querier, t tokens.Token) (tokens.Tok
 	default:
 		_, err = q.ExecContext(ctx, f.sql.raise, token, scope, token)
 	}
-	if err != nil && !f.dialect.isDuplicate(err) {
+	lostRace := f.dialect.isDuplicate(err) || sqlState(err) == stateStale
+	if err != nil && !lostRace {
 		return 0, f.dialect.wrap(err)
 	}
 	if current, err = f.read(ctx, q); err == nil && current < t {
@@ -91,10 +92,10 @@ func (f fence) read(ctx context.Context, q querier) (current tokens.Token, err e
 	return current, err
 }
 
-// scanToken scans the fence's token, or 0 if there is no row, and any extra columns.
-func (g *Guard) scanToken(row *sql.Row, extra ...any) (tokens.Token, error) {
+// scanToken scans the fence's token, or 0 if there is no row.
+func (g *Guard) scanToken(row *sql.Row) (tokens.Token, error) {
 	var v any
-	switch err := row.Scan(append([]any{&v}, extra...)...); {
+	switch err := row.Scan(&v); {
 	case errors.Is(err, sql.ErrNoRows):
 		return 0, nil
 	case err != nil:

@@ -25,7 +25,7 @@ type Guard struct {
 
 var _ guard.Documents = (*Guard)(nil)
 
-// Option configures a Guard. Only IdleTimeout affects WithinTx.
+// Option configures a Guard. Only IdleTimeout affects WithinTx and Protect.
 type Option func(*items.Config, *settings)
 
 type settings struct {

@@ -12,10 +12,8 @@ type table struct{ name, token, scope, write string }
 // "billing " would give two leases one fence. The constraints keep out invalid tokens: in SQLite,
 // text sorts above all numbers and would block every claim.
 var schemas = map[Dialect]string{
-	PostgreSQL: `CREATE TABLE IF NOT EXISTS coordd_fence (
-  scope text COLLATE "C" NOT NULL PRIMARY KEY,
-  token bigint NOT NULL CHECK (token BETWEEN 1 AND 9007199254740991)
-);
+	PostgreSQL: postgresFence + `
+-- Only the Go guard uses these tables, for commit markers and documents.
 CREATE TABLE IF NOT EXISTS coordd_fence_write (
   scope text COLLATE "C" NOT NULL,
   token bigint NOT NULL,
@@ -71,8 +69,8 @@ CREATE TABLE IF NOT EXISTS {table} (
 `,
 }
 
-// Schema returns the semicolon-terminated statements that create the guard's tables, for use in
-// migrations. It returns "" for an invalid dialect.
+// Schema returns a script that creates the guard's tables and, in PostgreSQL, its functions, for use
+// in migrations. `coordd fence schema` prints the same. It returns "" for an invalid dialect.
 //
 // The guard needs SELECT, INSERT and UPDATE on all the tables, and DELETE on coordd_fence_write.
 // Never delete rows from coordd_fence.
@@ -82,12 +80,19 @@ func Schema(d Dialect, opts ...Option) string {
 		"{write}", t.write).Replace(schemas[d])
 }
 
-// CreateTables creates any missing tables. It needs no token, and processes may call it
-// concurrently.
+// CreateTables creates any missing tables. In PostgreSQL it also creates or replaces the functions,
+// which only their owner may do. It needs no token, and processes may call it concurrently.
 func (g *Guard) CreateTables(ctx context.Context) error {
 	if g.Err != nil {
 		return g.Err
 	}
+
+	if g.dialect == PostgreSQL {
+		// Concurrent replacements of a function fail, so run the script as one statement under a lock.
+		const lock = `PERFORM pg_advisory_xact_lock(hashtextextended('coordd_schema', 0));`
+		return g.createTable(ctx, "DO $schema$ BEGIN "+lock+"\n"+g.schema+"END $schema$")
+	}
+
 	for statement := range strings.SplitSeq(strings.TrimSpace(g.schema), ";\n") {
 		if err := g.createTable(ctx, strings.TrimSuffix(statement, ";")); err != nil {
 			return err

@@ -95,14 +95,15 @@ func (g *Guard) checkNotNested(ctx context.Context) error {
 type movedError struct {
 	scope   string
 	offered tokens.Token
-	current tokens.Token // 0 if the fence is missing
+	current tokens.Token // 0 if the fence is missing, or the driver does not report it
+	stale   bool         // the fence is higher than offered
 }
 
 func (e *movedError) Error() string { return e.Unwrap().Error() }
 
 // Unwrap returns the error for the guard's caller.
 func (e *movedError) Unwrap() error {
-	if e.current > e.offered {
+	if e.stale {
 		return &guard.StaleError{Scope: e.scope, Offered: e.offered, Seen: e.current}
 	}
 	return &guard.FenceLostError{Scope: e.scope, Claimed: e.offered, Found: e.current}
@@ -115,25 +116,49 @@ func (g *Guard) begin(ctx context.Context, opts *sql.TxOptions, t tokens.Token) 
 	if err != nil {
 		return nil, err
 	}
-	var extra []any
-	if g.dialect == PostgreSQL {
-		extra = []any{&tx.id}
-	}
-	current, err := g.scanToken(tx.QueryRowContext(ctx, g.sql.share, g.dialect.text(g.Scope())), extra...)
-	if err == nil && current != t {
-		err = &movedError{scope: g.Scope(), offered: t, current: current}
-	}
-	if err != nil {
+
+	if err := g.lockFence(ctx, tx, t); err != nil {
 		_ = tx.Rollback()
 		return nil, err
 	}
+
 	return tx, nil
+}
+
+// lockFence takes the fence's shared lock. It returns a *movedError if the fence is not t.
+func (g *Guard) lockFence(ctx context.Context, tx *transaction, t tokens.Token) error {
+	if g.dialect == PostgreSQL {
+		err := tx.QueryRowContext(ctx, g.sql.share, g.Scope(), int64(t)).Scan(&tx.id)
+		if moved := g.asMoved(err, t); moved != nil {
+			return moved
+		}
+		return err
+	}
+
+	current, err := g.scanToken(tx.QueryRowContext(ctx, g.sql.share, g.dialect.text(g.Scope())))
+	if err != nil {
+		return err
+	}
+	if current != t {
+		return &movedError{scope: g.Scope(), offered: t, current: current, stale: current > t}
+	}
+
+	return nil
 }
 
 // attempt runs the transaction once and reports whether to retry.
 func (g *Guard) attempt(
 	ctx context.Context, opts *sql.TxOptions, t tokens.Token, f func(context.Context, *sql.Tx) error,
 ) (retryable bool, err error) {
+	// Take the slot before the snapshot. Otherwise a later commit may have changed its row, which is a
+	// conflict at REPEATABLE READ and above.
+	m := marker{token: t, slot: g.slots.take(), id: rand.Text()}
+	defer func() {
+		if !errors.Is(err, guard.ErrUnknown) {
+			g.slots.put(m.slot)
+		}
+	}()
+
 	tx, err := g.begin(ctx, opts, t)
 	if moved := (*movedError)(nil); errors.As(err, &moved) {
 		return false, moved.Unwrap()
@@ -149,12 +174,6 @@ func (g *Guard) attempt(
 	if g.dialect.mayRollBack(fnErr) {
 		return true, fnErr
 	}
-	m := marker{token: t, slot: g.slots.take(), id: rand.Text()}
-	defer func() {
-		if !errors.Is(err, guard.ErrUnknown) {
-			g.slots.put(m.slot)
-		}
-	}()
 	err = g.writeMarker(ctx, tx, m) // even if f failed, because it may have ended the transaction
 	switch {
 	case errors.Is(err, guard.ErrUnknown):

@@ -52,14 +52,14 @@ func TestWithinTxRetriesOnlyConflicts(t *testing.T) {
 		want  error
 	}{
 		"serialization":            {"UPDATE account", pgError("40001"), 3, 4, nil},
-		"deadlock at the fence":    {"WITH gate", pgError("40P01"), 3, 1, nil},
+		"deadlock at the fence":    {"SELECT txid_current()", pgError("40P01"), 3, 1, nil},
 		"at the marker":            {"INSERT INTO coordd_fence_write", pgError("40001"), 2, 3, nil},
 		"at COMMIT":                {"COMMIT", pgError("40001"), 2, 3, nil},
 		"endless conflicts":        {"COMMIT", pgError("40001"), 1000, backoff.MaxConflicts, guard.ErrBusy},
 		"another error":            {"UPDATE account", pgError("23505"), 1, 1, pgError("23505")},
 		"timeout":                  {"UPDATE account", pgError("57014"), 1, 1, pgError("57014")},
 		"disconnect":               {"UPDATE account", io.ErrUnexpectedEOF, 1, 1, io.ErrUnexpectedEOF},
-		"disconnect at the fence":  {"WITH gate", io.ErrUnexpectedEOF, 1, 0, guard.ErrNotSent},
+		"disconnect at the fence":  {"SELECT txid_current()", io.ErrUnexpectedEOF, 1, 0, guard.ErrNotSent},
 		"disconnect at the marker": {"INSERT INTO coordd_fence_write", io.ErrUnexpectedEOF, 1, 1, guard.ErrNotSent},
 		"disconnect at BEGIN":      {"BEGIN", io.ErrUnexpectedEOF, 1, 0, guard.ErrNotSent},
 	} {
@@ -243,7 +243,7 @@ func TestClaimRetriesStatementTimeout(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f, times := new(fake), 3
 		f.fail = func(query string) error {
-			if !strings.Contains(query, "INSERT INTO coordd_fence ") || times == 0 {
+			if !strings.Contains(query, "coordd_claim(") || times == 0 {
 				return nil
 			}
 			times--

@@ -88,3 +88,17 @@ func TestFenceCheckTracksTokenState(t *testing.T) {
 		t.Errorf("without a quorum two checks took %v, want about 3 s", d)
 	}
 }
+
+func TestFenceSchema(t *testing.T) {
+	for dialect, want := range map[string]string{
+		"postgresql": "FUNCTION coordd_guard(", "mysql": "ENGINE=InnoDB;\n", "sqlite": "STRICT;\n",
+	} {
+		if got := inProcess(t, "fence", "schema", dialect); got.code != 0 || !strings.Contains(got.stdout, want) {
+			t.Errorf("%s: got %+v, want a script with %q", dialect, got, want)
+		}
+	}
+
+	if got := inProcess(t, "fence", "schema", "oracle"); got.code != cli.ExitUsage || got.stdout != "" {
+		t.Errorf("unknown dialect: got %+v, want a usage error", got)
+	}
+}

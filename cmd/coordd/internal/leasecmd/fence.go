@@ -17,13 +17,13 @@ import (
 func NewFence() *cobra.Command {
 	return cli.Group(&cobra.Command{
 		Use:   "fence COMMAND",
-		Short: "Check a fencing token",
+		Short: "Check a fencing token, or prepare a database to check it",
 		Long: `Every grant has a higher fencing token than the one before. A data store uses the
 token to reject late writes from a former holder.`,
 		Example: `  coordd fence check nightly 4294967297
   coordd fence check nightly "$COORDD_FENCING_TOKEN" || exit`,
 		DisableFlagsInUseLine: true,
-	}, newFenceCheck())
+	}, newFenceCheck(), newFenceSchema())
 }
 
 func newFenceCheck() *cobra.Command {

@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -197,8 +198,12 @@ func TestClaimIsStarvedWithoutAdvisoryLock(t *testing.T) {
 		if b.dialect != sqlguard.PostgreSQL {
 			t.Skip("only PostgreSQL uses an advisory lock")
 		}
+
+		withoutLock := strings.NewReplacer("pg_advisory_xact_lock(", "abs(", "pg_advisory_xact_lock_shared(", "abs(")
+		exec(t, b.db, withoutLock.Replace(sqlguard.Schema(b.dialect)))
+
 		b.wantDetected(t, func() error {
-			if n := b.overtaken(t, b.mutated(t, noAdvisoryLock), b.mutated(t, noAdvisoryLock)); n >= starvedAt {
+			if n := b.overtaken(t, b.guard(t), b.guard(t)); n >= starvedAt {
 				return fmt.Errorf("%d transactions started before the claim returned", n)
 			}
 			return nil

@@ -140,7 +140,7 @@ func (c *conn) ExecContext(ctx context.Context, query string, args []driver.Name
 
 // isClaim reports whether a statement raises a fence.
 func isClaim(query string) bool {
-	return strings.Contains(query, "INSERT INTO coordd_fence ") ||
+	return strings.HasPrefix(query, "SELECT coordd_claim(") || strings.HasPrefix(query, "INSERT INTO coordd_fence ") ||
 		strings.HasPrefix(query, "UPDATE coordd_fence SET token = ?")
 }
 

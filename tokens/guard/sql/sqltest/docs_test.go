@@ -13,6 +13,8 @@ import (
 	"testing"
 
 	"github.com/go-sql-driver/mysql"
+	"github.com/jackc/pgx/v5/pgconn"
+	"modernc.org/sqlite"
 
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
@@ -156,37 +158,52 @@ func isDuplicate(err error) bool {
 	return ok && duplicate.Number == 1062
 }
 
-// raise runs the upsert at the start of a block, which in MySQL is an UPDATE and an INSERT. It
-// returns the number of affected rows and the remaining statements.
-func (r *docClient) raise(ctx context.Context, all []string, v values) (int64, []string, error) {
+// isFenced reports whether err is the documented rejection of a token.
+func isFenced(err error) bool {
+	if e, ok := errors.AsType[*pgconn.PgError](err); ok {
+		return e.Code == "CD001" || e.Code == "CD002"
+	}
+	if e, ok := errors.AsType[*mysql.MySQLError](err); ok {
+		return e.Number == 1048
+	}
+
+	e, ok := errors.AsType[*sqlite.Error](err)
+	return ok && e.Code() == 1299 // SQLITE_CONSTRAINT_NOTNULL
+}
+
+// upsert runs a block that in MySQL is an UPDATE and an INSERT. It returns the number of affected rows.
+func (r *docClient) upsert(ctx context.Context, all []string, v values) (int64, error) {
 	n, err := r.do(ctx, all[0], v)
-	if r.dialect != sqlguard.MySQL {
-		return n, all[1:], err
+	if r.dialect != sqlguard.MySQL || err != nil || n > 0 {
+		return n, err
 	}
-	if err != nil || n > 0 {
-		return n, all[2:], err
-	}
-	if n, err = r.do(ctx, all[1], v); isDuplicate(err) {
-		n, err = r.do(ctx, all[0], v)
-	}
-	return n, all[2:], err
+	return r.do(ctx, all[1], v)
 }
 
 // claim returns the fence's token after the claim.
 func (r *docClient) claim(ctx context.Context, ownToken tokens.Token) (current tokens.Token, err error) {
 	v := values{"scope": r.scope, "token": int64(ownToken)}
-	_, rest, err := r.raise(ctx, r.block("claim"), v)
-	if err == nil {
-		_, err = r.do(ctx, rest[0], v)
+	rejected := false
+	for _, s := range r.block("claim") {
+		_, err := r.do(ctx, s, v)
+		rejected = isFenced(err)
+		if err != nil && !rejected {
+			return 0, err
+		}
 	}
-	if err == nil {
-		err = r.queryRow(ctx, rest[1], v, &current)
+
+	if err := r.queryRow(ctx, readFence+":scope", v, &current); err != nil {
+		return 0, err
 	}
-	return current, err
+	if r.dialect == sqlguard.PostgreSQL && rejected != (current > ownToken) {
+		r.t.Errorf("a claim of %v with the fence at %v: rejected = %v", ownToken, current, rejected)
+	}
+
+	return current, nil
 }
 
 // transaction increments the balance unless the fence rejects it. It calls passed right after the
-// fence check, when only the fence is locked.
+// fence check, before the account is locked.
 func (r *docClient) transaction(ownToken tokens.Token, write string, passed func()) (fenced bool, err error) {
 	all := r.block("transaction")
 	v := values{"scope": r.scope, "token": int64(ownToken), "slot": "a", "write": write}
@@ -199,12 +216,12 @@ func (r *docClient) transaction(ownToken tokens.Token, write string, passed func
 				_, _ = r.conn.ExecContext(context.WithoutCancel(r.t.Context()), "ROLLBACK")
 			}
 		}()
-		var current tokens.Token
-		if err = r.queryRow(r.t.Context(), all[1], v, &current); err != nil {
-			return err
-		}
-		if fenced = current != ownToken; fenced {
+		_, err = r.do(r.t.Context(), all[1], v)
+		if fenced = isFenced(err); fenced {
 			return nil
+		}
+		if err != nil {
+			return err
 		}
 		passed()
 		for _, s := range append([]string{"UPDATE account SET n = n + 1 WHERE id = 1"}, all[2:]...) {
@@ -263,9 +280,9 @@ func (r *docClient) wantWrite(ownToken tokens.Token, write string, want bool) {
 func TestDocumentedStatementsShareFenceWithGuard(t *testing.T) {
 	forEachDatabase(t, func(t *testing.T, b *fixture) {
 		r := b.newDocClient(t)
-		r.testTables()
 		r.testFence()
 		r.testClaimWaits()
+		r.testTimeouts()
 		r.testOutcome()
 		r.testRow()
 		r.testRepair()
@@ -277,22 +294,23 @@ func TestDocumentedStatementsShareFenceWithGuard(t *testing.T) {
 	})
 }
 
-// The documented tables must match the guard's schema.
-func (r *docClient) testTables() {
-	schema := strings.Join(strings.Fields(sqlguard.Schema(r.dialect)), " ")
-	for _, s := range r.block("tables") {
-		if !strings.Contains(schema, s+";") {
-			r.t.Errorf("the guard's schema has no\n%s", s)
-		}
+// The recipe must set the timeouts that TestStoppedHolderDoesNotBlockSuccessor shows to work.
+func (r *docClient) testTimeouts() {
+	if r.dialect == sqlguard.SQLite {
+		return
 	}
-	exec(r.t, r.db, "DROP TABLE coordd_fence")
-	exec(r.t, r.db, "DROP TABLE coordd_fence_write")
-	for range 2 { // the statements are idempotent
-		for _, s := range r.block("tables") {
-			if _, err := r.do(r.t.Context(), s, nil); err != nil {
-				r.t.Fatal(err)
-			}
-		}
+
+	query := "SELECT current_setting('idle_in_transaction_session_timeout') = '30s'"
+	if r.dialect == sqlguard.MySQL {
+		query = "SELECT @@wait_timeout = 30 AND @@net_write_timeout = 30"
+		_, err := r.do(r.t.Context(), r.block("session")[0], nil)
+		must(r.t, err)
+	}
+
+	isSet := false
+	_, err := r.transaction(base+12, "timeouts", func() { must(r.t, r.queryRow(r.t.Context(), query, nil, &isSet)) })
+	if err != nil || !isSet {
+		r.t.Errorf("%s: got %v (%v), want true", query, isSet, err)
 	}
 }
 
@@ -329,6 +347,12 @@ func (r *docClient) testClaimWaits() {
 			r.t.Errorf("a newer claim did not wait for the transaction and raised the fence to %v", current)
 		}
 		_ = newer.conn.Close() // the claim may still be running
+
+		ctx, cancel = context.WithTimeout(r.withToken(r.t.Context(), base+11), blockedAfter)
+		defer cancel()
+		if err := r.fixture.guard(r.t).Claim(ctx); err == nil {
+			r.t.Error("the guard's claim did not wait for the transaction")
+		}
 	})
 	if err != nil || fenced {
 		r.t.Errorf("the old holder's transaction: fenced = %v (%v)", fenced, err)
@@ -339,6 +363,10 @@ func (r *docClient) testClaimWaits() {
 
 // The marker shows the result of a COMMIT until a newer holder claims.
 func (r *docClient) testOutcome() {
+	if r.dialect == sqlguard.PostgreSQL { // its recipe has no marker
+		return
+	}
+
 	r.wantWrite(base+12, "i", true)
 	if current, write := r.outcome(base + 12); current != base+12 || write != "i" {
 		r.t.Errorf("got %v, %q, want %v and the last transaction's marker", current, write, base+12)
@@ -354,7 +382,7 @@ func (r *docClient) row(body string, ownToken tokens.Token, write, previous stri
 	r.t.Helper()
 	v := values{"id": "x", "body": body, "token": int64(ownToken), "write": write, "previous": previous}
 	err := r.retry(func() error {
-		n, _, err := r.raise(r.t.Context(), r.block("row"), v)
+		n, err := r.upsert(r.t.Context(), r.block("row"), v)
 		if isDuplicate(err) {
 			n, err = 0, nil
 		}

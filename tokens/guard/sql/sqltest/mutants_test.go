@@ -16,8 +16,6 @@ import (
 const (
 	// unlockedLookup reads the commit marker without the exclusive lock.
 	unlockedLookup guardtest.Mutant = "marker lookup without lock"
-	// noAdvisoryLock omits PostgreSQL's advisory lock.
-	noAdvisoryLock guardtest.Mutant = "no advisory lock"
 	// noEndCheck does not check whether the function ended its transaction.
 	noEndCheck guardtest.Mutant = "no end check"
 )
@@ -44,12 +42,12 @@ func (m mutant) rewrite(ctx context.Context, s *statement) {
 	case guardtest.NoCondition:
 		m.withoutCondition(s)
 		if m.isFenceCheck(s.query) { // the check always passes
-			s.query, s.args = m.selectToken(holder.Token), nil
+			m.passCheck(s, holder.Token)
 		}
 	case guardtest.ReadThenWrite:
 		m.withoutCondition(s)
-		if m.isFenceCheck(s.query) {
-			s.query, s.args = m.selectToken(m.read(m.scope)), nil
+		if m.isFenceCheck(s.query) && m.read(m.scope) == holder.Token {
+			m.passCheck(s, holder.Token)
 			<-time.After(rand.N(3 * time.Millisecond)) // network latency
 		}
 	case guardtest.UnlockedFence:
@@ -57,9 +55,6 @@ func (m mutant) rewrite(ctx context.Context, s *statement) {
 	case unlockedLookup:
 		s.query = strings.TrimSuffix(strings.TrimSuffix(s.query, " FOR UPDATE"), " FOR UPDATE OF f")
 		s.query = strings.Replace(s.query, "pg_advisory_xact_lock(", "pg_try_advisory_xact_lock(", 1)
-	case noAdvisoryLock:
-		s.query = strings.Replace(strings.Replace(s.query, "pg_advisory_xact_lock(", "abs(", 1),
-			"pg_advisory_xact_lock_shared(", "abs(", 1)
 	case noEndCheck:
 		s.done = strings.HasSuffix(s.query, "SAVEPOINT coordd_fence")
 		s.query = strings.Replace(s.query, "txid_current_if_assigned() = $5::bigint", "$5::bigint > 0", 1)
@@ -75,23 +70,25 @@ func (m mutant) rewrite(ctx context.Context, s *statement) {
 
 // isFenceCheck reports whether query is the first statement of a guarded transaction.
 func (m mutant) isFenceCheck(query string) bool {
-	return strings.HasSuffix(query, "FOR SHARE OF f") || strings.HasSuffix(query, "LOCK IN SHARE MODE") ||
+	return strings.Contains(query, "FROM coordd_guard(") || strings.HasSuffix(query, "LOCK IN SHARE MODE") ||
 		strings.HasSuffix(query, "RETURNING token")
 }
 
-// selectToken returns a stand-in for the fence check that yields t.
-func (m mutant) selectToken(t tokens.Token) string {
+// passCheck replaces the fence check with a statement that accepts t.
+func (m mutant) passCheck(s *statement, t tokens.Token) {
+	s.query, s.args = fmt.Sprintf("SELECT %d", t), nil
 	if m.dialect == sqlguard.PostgreSQL {
-		return fmt.Sprintf("SELECT %d, txid_current()", t)
+		s.query = "SELECT txid_current()"
 	}
-	return fmt.Sprintf("SELECT %d", t)
 }
 
 func (m mutant) withoutLock(s *statement) {
 	switch {
 	case !m.isFenceCheck(s.query):
 	case m.dialect == sqlguard.PostgreSQL:
-		s.query = "SELECT token, txid_current() FROM coordd_fence WHERE scope = $1"
+		// The function is called only to raise the error.
+		s.query = "SELECT txid_current() WHERE CASE WHEN (" + readFence + "$1) = $2 THEN true" +
+			" ELSE coordd_guard($1, $2) IS NOT NULL END"
 	default:
 		s.query = readFence + "?"
 	}

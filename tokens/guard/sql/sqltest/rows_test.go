@@ -28,20 +28,6 @@ const (
 	insertRow = `INSERT INTO document (id, body, last_fencing_token, last_fencing_write) VALUES (?, ?, ?, ?)`
 )
 
-// The documented fence statements for other languages.
-var fenceStatements = map[sqlguard.Dialect]struct {
-	claim []string
-	share string
-}{
-	sqlguard.PostgreSQL: {[]string{`INSERT INTO coordd_fence AS f (scope, token) VALUES ($1, $2)
-  ON CONFLICT (scope) DO UPDATE SET token = excluded.token WHERE f.token < excluded.token`}, `SELECT token FROM coordd_fence WHERE scope = $1 FOR SHARE`},
-	sqlguard.MySQL: {[]string{
-		`UPDATE coordd_fence SET token = ? WHERE scope = ? AND token < ?`,
-		`INSERT INTO coordd_fence (scope, token) VALUES (?, ?)`,
-	}, `SELECT token FROM coordd_fence WHERE scope = ? LOCK IN SHARE MODE`},
-	sqlguard.SQLite: {nil, `UPDATE coordd_fence SET token = token WHERE scope = ? RETURNING token`},
-}
-
 func TestStatementsMatchDocs(t *testing.T) {
 	text, err := os.ReadFile(docs)
 	if err != nil {
@@ -53,9 +39,6 @@ func TestStatementsMatchDocs(t *testing.T) {
 	}
 	doc := normalize(string(text))
 	all := []string{upsertRow, updateRow, insertRow}
-	for _, s := range fenceStatements {
-		all = append(append(all, s.claim...), s.share)
-	}
 	for _, s := range all {
 		if want := normalize(s) + ";"; !strings.Contains(doc, want) {
 			t.Errorf("the docs do not contain\n%s", want)
@@ -166,54 +149,6 @@ func (b *fixture) conflict(err error) bool {
 		}
 	}
 	return false
-}
-
-func TestGuardHonorsExternalClaimsAndLocks(t *testing.T) {
-	forEachDatabase(t, func(t *testing.T, b *fixture) {
-		g := b.guard(t)
-		if err := g.WithinTx(b.withToken(t.Context(), base+1), nil, add); err != nil {
-			t.Fatal(err)
-		}
-		scope, s := any(b.scope), fenceStatements[b.dialect]
-		switch b.dialect {
-		case sqlguard.PostgreSQL:
-			exec(t, b.db, s.claim[0], scope, int64(base+2))
-		case sqlguard.SQLite:
-			exec(t, b.db, strings.ReplaceAll(fenceStatements[sqlguard.PostgreSQL].claim[0], "$", "?"), scope,
-				int64(base+2))
-		default:
-			scope = []byte(b.scope)
-			exec(t, b.db, s.claim[0], int64(base+2), scope, int64(base+2))
-			exec(t, b.db, s.claim[1], []byte(b.scope+"-new"), int64(base+2))
-		}
-		if err := g.WithinTx(b.withToken(t.Context(), base+1), nil, add); b.balance(t) != 1 || err == nil {
-			t.Errorf("the old holder: got %v, balance is %d", err, b.balance(t))
-		}
-		tx, err := b.db.BeginTx(t.Context(), nil)
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer func() { _ = tx.Rollback() }()
-		var token int64
-		if err := tx.QueryRowContext(t.Context(), s.share, scope).Scan(&token); err != nil || token != int64(base+2) {
-			t.Fatalf("the fence is at %d (%v), want %d", token, err, base+2)
-		}
-		if err := add(t.Context(), tx); err != nil {
-			t.Fatal(err)
-		}
-		newer := b.guard(t)
-		ctx, cancel := context.WithTimeout(b.withToken(t.Context(), base+3), blockedAfter)
-		defer cancel()
-		if err := newer.Claim(ctx); err == nil {
-			t.Error("the new holder's claim did not wait for the transaction")
-		}
-		if err := tx.Commit(); err != nil {
-			t.Fatal(err)
-		}
-		if err := newer.WithinTx(b.withToken(t.Context(), base+3), nil, add); err != nil || b.balance(t) != 3 {
-			t.Errorf("the new holder: got %v, balance is %d, want 3", err, b.balance(t))
-		}
-	})
 }
 
 // The tables are also created concurrently.

@@ -17,6 +17,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgproto3"
+
 	"github.com/coordd/coordd/tokens/guard"
 	sqlguard "github.com/coordd/coordd/tokens/guard/sql"
 )
@@ -180,5 +183,29 @@ func TestIdleTimeoutEndsWithTransaction(t *testing.T) {
 				t.Errorf("after %s: the pooled connection has the timeouts %q, want %q", end, got, custom)
 			}
 		}
+	})
+}
+
+func TestDeadHoldersStatementDoesNotBlockSuccessor(t *testing.T) {
+	forEachPostgres(t, func(t *testing.T, b *fixture) {
+		g, ctx := b.guard(t), b.withToken(t.Context(), base+1)
+		must(t, g.Claim(ctx))
+
+		conn, err := pgx.Connect(ctx, b.source)
+		must(t, err)
+		tx, err := conn.Begin(ctx)
+		must(t, err)
+		must(t, sqlguard.Protect(ctx, g, tx.Exec))
+
+		// Bypass the driver, which would cancel the statement. A killed process cannot.
+		socket, err := conn.PgConn().Hijack()
+		must(t, err)
+		socket.Frontend.Send(&pgproto3.Query{String: "SELECT pg_sleep(600)"})
+		must(t, socket.Frontend.Flush())
+		must(t, socket.Conn.Close())
+
+		ctx, cancel := context.WithTimeout(b.withToken(ctx, base+2), testTimeout)
+		defer cancel()
+		must(t, b.guard(t).WithinTx(ctx, nil, add))
 	})
 }

@@ -221,3 +221,24 @@ func TestSingleConnectionDoesNotDeadlock(t *testing.T) {
 		}
 	})
 }
+
+func TestMarkersDoNotConflict(t *testing.T) {
+	forEachPostgres(t, func(t *testing.T, b *fixture) {
+		g, ctx := b.guard(t), b.withToken(t.Context(), base+1)
+
+		for _, level := range []sql.IsolationLevel{sql.LevelRepeatableRead, sql.LevelSerializable} {
+			opts := &sql.TxOptions{Isolation: level}
+			calls := 0
+			err := g.WithinTx(ctx, opts, func(context.Context, *sql.Tx) error {
+				calls++
+				if calls > 1 {
+					return nil
+				}
+				return g.WithinTx(ctx, opts, add) // commits after the outer transaction's snapshot
+			})
+			if err != nil || calls != 1 {
+				t.Errorf("%v: got %v after %d calls, want one call", level, err, calls)
+			}
+		}
+	})
+}
