@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import pytest
-from harness import Cluster, Json, Proxy, Reply, error, eventually
+from harness import PATIENCE, Cluster, Json, Proxy, Reply, error, eventually
 
 import coordd
 from coordd import _holder
@@ -175,3 +175,52 @@ def test_lease_outlives_its_dropped_context_manager(client: coordd.Client, clust
     lease = client.lease(name).__enter__()
     assert cluster.lease(name)["held"] and lease.remaining()
     lease.release()
+
+
+@pytest.mark.parametrize("form", ["block", "run"])
+@pytest.mark.parametrize("reaction", ["none", "swallow", "also canceled"])
+def test_loss_cancels_the_work(
+    client: coordd.Client,
+    name: str,
+    advance: Callable[[float], None],
+    caplog: pytest.LogCaptureFixture,
+    form: str,
+    reaction: str,
+) -> None:
+    async def main() -> None:
+        task = asyncio.current_task()
+        assert task
+        cancel = task.cancel
+
+        async def work(_: object) -> None:
+            advance(21)
+            with pytest.raises(asyncio.CancelledError) as canceled:
+                await asyncio.sleep(PATIENCE)
+
+            if reaction == "also canceled":
+                cancel()
+                await asyncio.sleep(0)
+            if reaction == "none":
+                raise canceled.value
+
+        also_canceled = reaction == "also canceled"
+        with pytest.raises(asyncio.CancelledError if also_canceled else coordd.LeaseLost):
+            if form == "run":
+                await client.run_async(name, work, key="k")
+            else:
+                async with client.lease(name) as lease:
+                    await work(lease)
+        assert task.cancelling() == also_canceled
+
+    asyncio.run(main())
+    assert caplog.text.count("was not renewed in time") == 1
+    assert [r.outcome for r in client.runs(name)] == ["interrupted"] * (form == "run")
+
+
+def test_early_release_does_not_cancel(client: coordd.Client, name: str) -> None:
+    async def main() -> None:
+        async with client.lease(name) as lease:
+            lease.release()
+            await asyncio.sleep(0.01)
+
+    asyncio.run(main())

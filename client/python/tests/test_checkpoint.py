@@ -113,3 +113,22 @@ def test_put_is_retried_until_the_arbiter_records_it(proxy: Proxy, name: str) ->
         proxy.once("checkpoint/put", lambda *_: error(504, "UNCONFIRMED", missing=["the arbiter"]))
         checkpoint.put(b"1")
         assert lease.checkpoint().data == b"1"
+
+
+@pytest.mark.parametrize("winner, merged", [(b"b", b"ab"), (None, None)])
+def test_conflicts_are_shown_and_merged(
+    client: coordd.Client, name: str, winner: bytes | None, merged: bytes | None
+) -> None:
+    with client.lease(name) as lease:
+        writers = [lease.checkpoint(confirm="all") for _ in range(3)]
+        for writes, (writer, value) in enumerate(zip(writers, [None, b"a", winner]), 1):
+            for _ in range(writes):  # with equal tokens, the highest write counter wins
+                writer.delete() if value is None else writer.put(value)
+        assert lease.checkpoint().data == winner
+
+        checkpoint = lease.checkpoint(merge=lambda a, b: bytes(sorted({*a, *b})))
+        assert [v.data for v in checkpoint.conflicts] == [winner, b"a", None]
+        assert checkpoint.data == merged
+
+        checkpoint.put(b"resolved")
+        assert checkpoint.conflicts == lease.checkpoint().conflicts == ()

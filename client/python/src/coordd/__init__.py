@@ -7,11 +7,12 @@ That handles the time that is due, and returns. It does not wait for the next on
 Durations are in seconds. Warnings go to the logger "coordd".
 """
 
-from ._checkpoint import Checkpoint
+from ._checkpoint import Checkpoint, Version
 from ._client import Client
 from ._errors import AccessDenied, Error, Held, Interrupted, LeaseLost, Paused, RetryRefused, StateLost, Unavailable
 from ._lease import ActiveRun, Lease
 from ._run import Run
+from ._topics import Message
 
 __all__ = [
     "AccessDenied",
@@ -23,11 +24,13 @@ __all__ = [
     "Interrupted",
     "Lease",
     "LeaseLost",
+    "Message",
     "Paused",
     "RetryRefused",
     "Run",
     "StateLost",
     "Unavailable",
+    "Version",
 ]
 
 for _name in __all__:  # keep the private modules out of tracebacks

@@ -1,16 +1,20 @@
 import base64
+import functools
 import secrets
 import threading
 import time
 import urllib.parse
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Literal, Protocol, get_args
 
-from ._errors import Error, StateLost, Unavailable
+from ._errors import Error, LeaseLost, StateLost, Unavailable
 from ._request import Json
 from ._threads import TICK, now
 from ._transport import log
 
 Confirm = Literal["two-sites", "local", "all"]
+Merge = Callable[[bytes, bytes], bytes]
 
 # The Go client stores topic positions in a line before the value.
 HEADER = b"coordd-positions/"
@@ -27,14 +31,29 @@ class HeldLease(Protocol):
     def _call(self, path: str, body: Json | None, purpose: str, timeout: float | None = None) -> Json: ...
 
 
+@dataclass(frozen=True)
+class Version:
+    """One of a checkpoint's conflicting values."""
+
+    data: bytes | None  # None for a deletion
+    token: int
+    site: str  # of the member that accepted it
+
+
 class Checkpoint:
     """A job's saved progress, from Lease.checkpoint. It is safe for concurrent use."""
 
-    def __init__(self, lease: HeldLease, key: str, confirm: Confirm | None, accept_loss: bool, timeout: float) -> None:
-        if confirm is not None and confirm not in get_args(Confirm):
-            raise ValueError(f"invalid confirm {confirm!r}: want two-sites, local or all")
+    def __init__(
+        self,
+        lease: HeldLease,
+        key: str,
+        confirm: Confirm | None,
+        accept_loss: bool,
+        merge: Merge | None,
+        timeout: float,
+    ) -> None:
         self._lease, self._key = lease, key
-        self._confirm = "CONFIRMATION_" + (confirm or "unspecified").upper().replace("-", "_")
+        self._confirm = encode_confirm(confirm)
         self._writer = secrets.token_hex(16)
         self._no_arbiter = False  # guarded by _lock
         found = self._read(accept_loss, now() + timeout)
@@ -43,7 +62,18 @@ class Checkpoint:
         self._context, self._n = found["context"], int(found["n"])
         self._read_token = int(winner["token"]) if winner else 0
         self._one_site = False
-        self._data = decode(winner["data"]) if winner and not winner["deleted"] else None
+
+        versions = latest_per_writer([winner, *found["others"]] if winner else [])
+        self._conflicts = versions if len(versions) > 1 else ()
+        self._data = versions[0].data if versions else None
+        self._merged_dots = [version["dot"] for version in found["others"]] if merge else []
+        if merge and self._data is not None:
+            self._data = functools.reduce(merge, (v.data for v in versions if v.data is not None))
+
+    @property
+    def conflicts(self) -> tuple[Version, ...]:
+        """The conflicting versions that were read, winner first. Empty if none were, or once a merge is saved."""
+        return self._conflicts
 
     @property
     def data(self) -> bytes | None:
@@ -102,10 +132,44 @@ class Checkpoint:
             self._data, self._one_site = data, one_site
             self._note_arbiter(receipt)
 
+            if self._merged_dots:
+                self._drop_merged()
+
+    def _drop_merged(self) -> None:
+        """Remove the versions that a saved merge includes. The caller holds _lock.
+
+        Merging them again is harmless, so this tries once, and does not wait for another site.
+        """
+        body = self._lease._proof(self._key) | {"drop": self._merged_dots, "confirm": encode_confirm("local")}
+        self._merged_dots = []
+        self._conflicts = ()
+
+        try:
+            self._lease._call("/v1/checkpoint/resolve", body, f"resolve checkpoint {self._key!r}")
+        except LeaseLost:
+            raise
+        except Error as err:
+            log.warning("checkpoint %r is saved, but its merged versions may still be listed: %s", self._key, err)
+
     def _note_arbiter(self, response: Json) -> None:
         before, self._no_arbiter = self._no_arbiter, "the arbiter" in response.get("missing", [])
         if self._no_arbiter and not before:
             log.warning("the arbiter does not respond, so a loss of %r would go undetected", self._key)
+
+
+def encode_confirm(confirm: Confirm | None) -> str:
+    if confirm is not None and confirm not in get_args(Confirm):
+        raise ValueError(f"invalid confirm {confirm!r}: want two-sites, local or all")
+    return "CONFIRMATION_" + (confirm or "unspecified").upper().replace("-", "_")
+
+
+def latest_per_writer(ranked: list[Json]) -> tuple[Version, ...]:
+    """Decode versions, which come highest first. A writer's lower ones are retries, not conflicts."""
+    latest: dict[str, Version] = {}
+    for version in ranked:
+        data = None if version["deleted"] else decode(version["data"])
+        latest.setdefault(version["writer"], Version(data, int(version["token"]), version["site"]))
+    return tuple(latest.values())
 
 
 def decode(text: str) -> bytes:

@@ -7,12 +7,14 @@ import urllib.parse
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from ._addresses import job_cluster
+from ._checkpoint import Confirm
 from ._config import load_settings
 from ._holder import Holder
 from ._lease import ActiveRun
 from ._run import Run, decode_run
 from ._threads import refuse_eventlet
 from ._tls import Credentials
+from ._topics import Message, publish, subscribe
 from ._transport import DEFAULT_ADDR, Transport
 
 File = str | os.PathLike[str] | None
@@ -72,15 +74,20 @@ class Client:
         self._transport = Transport(addresses, credentials, timeout, cluster or job_cluster(addresses))
         self._owner = {"site": settings["site"], "label": label or program()}
 
-    def lease(self, name: str, *, ttl: float | None = None, wait: float | None = None) -> Holder:
+    def lease(
+        self, name: str, *, ttl: float | None = None, wait: float | None = None, at_most: float | None = None
+    ) -> Holder:
         """Hold a lease for the duration of a with or async with block.
 
         ttl is how long it lasts without a renewal, from 1 to 300 seconds. The default is
         COORDD_TTL, or else the lower of 20 and the maximum of the name's domain. wait is how long to
         wait for another holder or an unavailable cluster, and may be math.inf (COORDD_WAIT, or 0).
 
+        at_most limits the block, in seconds above 0. The lease is then lost, and no longer renewed.
+
         Entering the block raises Held, Unavailable or AccessDenied. Leaving it raises LeaseLost if
         the lease ended first, because the work may have overlapped with the next holder's.
+        A loss cancels an async with block, which then raises LeaseLost.
         """
         if ttl is None and os.environ.get("COORDD_TTL"):
             ttl = duration("COORDD_TTL", 0)
@@ -89,9 +96,11 @@ class Client:
             raise ValueError(f"invalid ttl {ttl}: want 1 to 300 seconds")
         if not wait >= 0:
             raise ValueError(f"invalid wait {wait}: want at least 0 seconds")
+        if at_most is not None and not at_most > 0:
+            raise ValueError(f"invalid at_most {at_most}: want more than 0 seconds")
         refuse_eventlet()
         owner = self._owner | {"host": printable(socket.gethostname()), "pid": os.getpid()}
-        return Holder(self._transport, name, ttl, wait, owner)
+        return Holder(self._transport, name, ttl, wait, at_most or math.inf, owner)
 
     def run(
         self,
@@ -102,13 +111,15 @@ class Client:
         schedule: str | None = None,
         ttl: float | None = None,
         wait: float | None = None,
+        at_most: float | None = None,
         retry: bool = True,
     ) -> Run:
         """Call work under a lease, unless its key is recorded as completed, and record the outcome.
 
         Pass either a key or a schedule. A schedule is a crontab expression, whose time that is due
         at this call becomes the key, as with coordd run --schedule. ttl and wait are as for lease.
-        wait covers every transient failure before the work starts.
+        wait covers every transient failure before the work starts. Work that outlasts at_most seconds
+        loses the lease, and is recorded as an interruption that counts as a failure.
 
         This handles one time and returns. Something else, such as cron, must call it at each time.
 
@@ -126,7 +137,7 @@ class Client:
 
         It also raises Held, Unavailable, AccessDenied and Paused.
         """
-        return self.lease(name, ttl=ttl, wait=wait)._run(work, key, schedule, retry)
+        return self.lease(name, ttl=ttl, wait=wait, at_most=at_most)._run(work, key, schedule, retry)
 
     async def run_async(
         self,
@@ -137,10 +148,14 @@ class Client:
         schedule: str | None = None,
         ttl: float | None = None,
         wait: float | None = None,
+        at_most: float | None = None,
         retry: bool = True,
     ) -> Run:
-        """Like run, for an async function. Work that catches its cancellation and returns completes its key."""
-        return await self.lease(name, ttl=ttl, wait=wait)._run_async(work, key, schedule, retry)
+        """Like run, for an async function. A lost lease cancels the work, and raises LeaseLost.
+
+        Work that catches any other cancellation and returns completes its key.
+        """
+        return await self.lease(name, ttl=ttl, wait=wait, at_most=at_most)._run_async(work, key, schedule, retry)
 
     def runs(self, name: str) -> Iterator[Run]:
         """Yield the recorded runs of a lease, with the latest start first. Those after the 14th can take seconds."""
@@ -152,6 +167,23 @@ class Client:
             if not page["next"]:
                 return
             query |= {"after": page["next"], "limit": "5000"}  # each further page reads all of the job's records
+
+    def publish(self, topic: str, data: bytes, *, after: str = "", confirm: Confirm | None = None) -> str:
+        """Publish up to 64 KiB, and return the position after plus this message.
+
+        Subscribers get it after the messages of after, a position from publish or subscribe on this topic.
+        confirm selects the members that must store it, by default at two sites.
+        Raises AccessDenied, or Unavailable, after which the message may still be delivered.
+        """
+        return publish(self._transport, topic, data, after, confirm)
+
+    def subscribe(self, topic: str, *, start: str = "") -> Iterator[Message]:
+        """Yield the messages after the position start, or from the oldest, in causal order, and wait for more.
+
+        It resumes at another member after a failure. Raises AccessDenied, or Unavailable if no member
+        responds within the timeout. Only one thread at a time may use the iterator.
+        """
+        return subscribe(self._transport, topic, start)
 
 
 def program() -> str:

@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Awaitable, Callable
 from typing import NoReturn, TypeVar
 
+from ._cancel import CancelOnLoss
 from ._errors import Error, LeaseLost, Unavailable
 from ._lease import ActiveRun, Lease, run_blocking
 from ._request import Json
@@ -27,9 +28,12 @@ MIN_RETENTION = 3600  # of run records, in seconds
 class Holder:
     """The result of Client.lease. Use it once, in a with or async with statement."""
 
-    def __init__(self, transport: Transport, name: str, ttl: float | None, wait: float, owner: Json) -> None:
+    def __init__(
+        self, transport: Transport, name: str, ttl: float | None, wait: float, at_most: float, owner: Json
+    ) -> None:
         self._transport, self._name, self._ttl, self._owner = transport, name, ttl, owner
         self._wait, self._wait_until = wait, 0.0
+        self._at_most = at_most
         self._lease: Lease | None = None
         self._used = self._granted = False
         self._cancel_at = math.inf  # when to end the call of a thread whose asynchronous caller has left
@@ -38,7 +42,9 @@ class Holder:
     def __enter__(self) -> Lease:
         self._begin(blocking=True)
         try:
-            return self._acquire()
+            lease = self._acquire()
+            lease._set_time_limit(self._at_most)
+            return lease
         except BaseException:
             self._release()
             raise
@@ -51,13 +57,21 @@ class Holder:
     async def __aenter__(self) -> Lease:
         self._begin(blocking=False)
         try:
-            return await self._in_thread(self._acquire)
+            lease = await self._in_thread(self._acquire)
+            lease._set_time_limit(self._at_most)
+
+            self._cancel_on_loss = CancelOnLoss(lease)
+            self._cancel_on_loss.__enter__()
+            return lease
         except BaseException:
             await self._release_async()
             raise
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        await self._in_thread(lambda: self.__exit__(kind, error, traceback))
+        try:
+            self._cancel_on_loss.__exit__(kind, error, traceback)
+        finally:
+            await self._in_thread(lambda: self.__exit__(kind, error, traceback))
 
     def __call__(self, function: NoReturn) -> NoReturn:
         self._used = True
@@ -71,7 +85,7 @@ class Holder:
     def _run(self, work: Callable[[ActiveRun], object], key: str | None, schedule: str | None, retry: bool) -> Run:
         self._begin(blocking=True)
         try:
-            return run_blocking(lambda: self._start(key, schedule, retry), work)
+            return run_blocking(lambda: self._start(key, schedule, retry), work, self._at_most)
         finally:
             self._release()
 
@@ -85,8 +99,9 @@ class Holder:
             run = await self._in_thread(lambda: self._start(key, schedule, retry))
             if not isinstance(run, ActiveRun):
                 return run
-            result = work(run)  # a plain function has now done its work, which must not be repeated
-            check_finished(await result if inspect.isawaitable(result) else result)
+            with run.lease._limit_work(self._at_most), CancelOnLoss(run.lease):
+                result = work(run)  # a plain function has now done its work, which must not be repeated
+                check_finished(await result if inspect.isawaitable(result) else result)
         except BaseException as err:
             if isinstance(run, ActiveRun):
                 await self._in_thread(functools.partial(run.lease._record, run, err))

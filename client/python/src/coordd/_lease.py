@@ -6,10 +6,10 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from ._checkpoint import Checkpoint, Confirm
+from ._checkpoint import Checkpoint, Confirm, Merge
 from ._errors import AccessDenied, Error, Interrupted, LeaseLost, RetryRefused, Unavailable
 from ._request import Connection, Json, close_all
 from ._run import Run, check_finished, check_key, check_synchronous, decode_run
@@ -93,9 +93,13 @@ class Lease:
         self._idle: list[Connection] = []  # lets renewals go on while no connection can be opened
         self._standby = transport.new_standby(self._idle)
         self._unrecorded: dict[str, tuple[Run, Json]] = {}  # by key: an attempt and its result
+        self._working: dict[str, Run] = {}  # by key: the attempts whose work has not ended
 
         self._lock = native_lock()  # guards the fields below; signal handlers may reenter
         self._deadline = 0.0  # zero until the grant may be used
+        self._at_most = math.inf
+        self._time_limit = math.inf  # when at_most ends the lease
+        self._timed_out = False
         self._end_reason = ""
         self._needs_release = False
         self._released_in_time = False
@@ -105,11 +109,42 @@ class Lease:
         if os.getpid() != self._pid:
             return 0
         with self._lock:
-            remaining = self._deadline - now()
+            remaining = min(self._deadline, self._time_limit) - now()
             if remaining <= 0 and not self._end_reason:
-                cause = f": {self._renew_error}" if self._renew_error else ""
-                self._end(f"lease {self.name!r} was not renewed in time{cause}")
+                self._expire()
             return 0 if self._end_reason else remaining
+
+    def _expire(self) -> None:
+        """End the lease for the deadline or the time limit, whichever came first. The caller holds _lock."""
+        self._timed_out = self._time_limit <= self._deadline
+        if self._timed_out:
+            self._end(f"the work under lease {self.name!r} ran longer than its limit of {self._at_most:g} s")
+            return
+
+        cause = f": {self._renew_error}" if self._renew_error else ""
+        self._end(f"lease {self.name!r} was not renewed in time{cause}")
+
+    def _set_time_limit(self, at_most: float) -> None:
+        """End the lease in at_most seconds. It replaces an earlier limit, unless that has passed."""
+        if not self.remaining():
+            return
+
+        with self._lock:
+            self._at_most = at_most
+            self._time_limit = now() + at_most
+
+    @contextlib.contextmanager
+    def _limit_work(self, at_most: float) -> Iterator[None]:
+        """Limit only the work, so that renewals go on while an outage delays its result."""
+        if at_most == math.inf:  # keeps the limit of an enclosing block
+            yield
+            return
+
+        self._set_time_limit(at_most)
+        try:
+            yield
+        finally:
+            self._set_time_limit(math.inf)
 
     def check(self) -> None:
         """Raise LeaseLost unless the lease is valid now. It reads the clock, and sends nothing.
@@ -155,15 +190,24 @@ class Lease:
             )
 
     def checkpoint(
-        self, key: str = "checkpoint", *, confirm: Confirm | None = None, accept_loss: bool = False
+        self,
+        key: str = "checkpoint",
+        *,
+        confirm: Confirm | None = None,
+        accept_loss: bool = False,
+        merge: Merge | None = None,
     ) -> Checkpoint:
         """Read a checkpoint, including every confirmed write of earlier holders.
 
         confirm selects the members that must store each put. The default is two sites, or one
         while the other is down. Raises LeaseLost, Unavailable if too few members respond, and
         StateLost. With accept_loss, it returns what is left of lost state instead.
+
+        If versions conflict, data is the winner's, unless merge combines them two at a time. merge must
+        be commutative, associative and idempotent. A deletion that wins stands, and others are ignored.
+        With merge, the next write also removes the other versions.
         """
-        return Checkpoint(self, key, confirm, accept_loss, self._transport.timeout)
+        return Checkpoint(self, key, confirm, accept_loss, merge, self._transport.timeout)
 
     def run_once(self, key: str, work: Callable[[ActiveRun], object], *, retry: bool = True) -> Run:
         """Like Client.run, under this lease. Do not run one key in two threads at once."""
@@ -188,10 +232,18 @@ class Lease:
             )
         self.check()
         self._unrecorded[key] = run, {"failed": True}
+        self._working[key] = run
         return ActiveRun(**vars(run), lease=self)
 
     def _record(self, run: Run, error: BaseException | None) -> Run:
-        """Record how the work ended. An interrupted attempt gets no result."""
+        """Record how the work ended. An interrupted attempt gets no result, unless it timed out."""
+        self._working.pop(run.key, None)
+        if not self.remaining() and self._timed_out and os.getpid() == self._pid:
+            try:
+                self._record_timeout(run)
+            except Error as cause:
+                log.warning("cannot record the timeout of %r: %s", run.key, cause)
+
         stopped = isinstance(error, (LeaseLost, Interrupted))
         if stopped or error is not None and not isinstance(error, (Exception, SystemExit)):
             return run
@@ -215,6 +267,12 @@ class Lease:
         except BaseException as err:
             log.warning("the work for %r succeeded, but may not be recorded as completed: %r", run.key, err)
             raise
+
+    def _record_timeout(self, run: Run) -> None:
+        """Record an interruption that counts as a failure. Both the work's thread and the renewal thread may."""
+        result = {"attempt": run.attempt, "failed": True, "interrupted": True, "reason": self._end_reason}
+        with contextlib.suppress(LeaseLost):  # another holder has started the key
+            self._transport.call("/v1/run/finish", self._proof(run.key) | result, check=gevent_threads.check)
 
     def _finish(self, run: Run, result: Json) -> Run:
         """Record a result, however long it takes. Giving up would let another holder repeat the work."""
@@ -349,7 +407,7 @@ class Lease:
         if now() - began < self._resend_after / 2:  # otherwise it would add to an overload
             self._check_standby()
             self._transport.start_discovery(None if uses_gevent() else idle)
-        return response.sent
+        return response.request.sent
 
     def _set_ttl(self, ttl: float) -> None:
         self._ttl, self._validity = ttl, ttl * (1 - MAX_CLOCK_DRIFT)
@@ -369,7 +427,7 @@ class Lease:
             self._transport.start_check(self._standby)
 
     def _keep(self, sent: float) -> None:
-        """Renew until the lease ends. Only a rejection or the deadline ends it.
+        """Renew until the lease ends. Only a rejection, the deadline or the time limit ends it.
 
         This thread must not log, because a handler can block.
         """
@@ -415,14 +473,21 @@ class Lease:
         close_all(self._idle)
         self._standby.close()
 
+        # Work that hangs records nothing. It may still be running, so the lease expires instead of being released.
+        if self._timed_out:
+            for run in list(self._working.values()):
+                with contextlib.suppress(Error, RuntimeError):  # the latter if the process exits under gevent
+                    self._record_timeout(run)
 
-def run_blocking(start: Callable[[], Run], work: Callable[[ActiveRun], object]) -> Run:
+
+def run_blocking(start: Callable[[], Run], work: Callable[[ActiveRun], object], at_most: float = math.inf) -> Run:
     check_synchronous(work)
     run = start()
     if not isinstance(run, ActiveRun):
         return run
     try:
-        check_finished(work(run))
+        with run.lease._limit_work(at_most):
+            check_finished(work(run))
     except BaseException as err:
         run.lease._record(run, err)
         raise

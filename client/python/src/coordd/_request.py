@@ -9,6 +9,7 @@ import selectors
 import socket
 import ssl
 import urllib.parse
+from collections.abc import Iterator
 from typing import Any
 
 from ._errors import AccessDenied, Error, Held, LeaseLost, Paused, Unavailable
@@ -19,6 +20,7 @@ Json = dict[str, Any]
 IdleSelector = getattr(selectors, "PollSelector", selectors.SelectSelector)  # these need no descriptor
 
 CLUSTER_HEADER = "Coordd-Cluster-Id"
+SUBSCRIBE_PATH = "/v1/subscribe"  # its response is a stream of JSON lines
 MAX_RESPONSE_BYTES = 128 << 20  # 64 conflicting checkpoint versions in base64
 SLOW_HANDSHAKE = 1.0  # seconds that show an overloaded member
 
@@ -158,6 +160,7 @@ class Request:
         self._socket: socket.socket | None = None
         self._canceled = False
         self._begun: Connection | None = None  # send reads its response
+        self._stream: http.client.HTTPResponse | None = None  # read_stream reads the rest of it
 
     def cancel(self) -> None:
         self._canceled = True
@@ -208,6 +211,15 @@ class Request:
             return Unavailable(f"{self.member.describe()}: {str(err) or repr(err)}")
         return self._decode(status, text)
 
+    def read_stream(self, timeout: float) -> Iterator[Json]:
+        """Yield a stream's lines after the first, until it ends, breaks or is silent for timeout."""
+        assert self._stream and self._socket and self.connection
+        broken = contextlib.suppress(OSError, ValueError, http.client.HTTPException)
+        with contextlib.closing(self.connection), self._stream, broken:
+            self._socket.settimeout(timeout)
+            while line := self._stream.readline(MAX_RESPONSE_BYTES):
+                yield json.loads(line)
+
     def _decode(self, status: int, text: bytes) -> Json | Error:
         try:
             result: Json = {**json.loads(text)}
@@ -253,6 +265,9 @@ class Request:
         except BaseException:
             conn.close()
             raise
+        if self._stream:
+            return response
+
         self._socket = None
         code = "" if response[0] == 200 else getattr(self._decode(*response), "code", "")
         grace = code == "GRACE"
@@ -294,9 +309,15 @@ class Request:
     def _round_trip(self, conn: Connection, path: str, body: bytes | None) -> tuple[int, bytes]:
         if conn is not self._begun:
             self._write(conn, path, body)
-        with conn.getresponse() as response:
-            conn.node = response.getheader("Coordd-Member", conn.node)
-            conn.cluster = response.getheader(CLUSTER_HEADER, conn.cluster)
+
+        response = conn.getresponse()
+        conn.node = response.getheader("Coordd-Member", conn.node)
+        conn.cluster = response.getheader(CLUSTER_HEADER, conn.cluster)
+        if path.startswith(SUBSCRIBE_PATH) and response.status == 200:
+            self._stream = response
+            return response.status, response.readline(MAX_RESPONSE_BYTES)
+
+        with response:
             if self._credentials and path in ("/v1/acquire", "/v1/renew") and response.status == 200:
                 self._credentials.use_ticket(response.getheader("Coordd-Reconnect-Ticket", ""))
             return response.status, response.read(MAX_RESPONSE_BYTES)

@@ -7,7 +7,8 @@ import math
 import queue
 import random
 import threading
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from ._addresses import AddressCheck, has_leader
@@ -30,6 +31,7 @@ URGENT_RESEND = 0.25  # each dial of a load balancer may have only an even chanc
 CLIENT_LIMIT = "connected clients"  # the resource of an EXHAUSTED error
 MAX_REFUSED_BACKOFF = 30.0  # with less, refused clients would cost a member more than holders do
 WARN_AFTER, WARN_EVERY = 2.0, 60.0
+REOPEN_DELAY = 0.5  # of a stream
 DISCOVER_EVERY = 30.0
 PROBE_AGAIN_AFTER = 300.0  # if no member responded at its own address, as behind a load balancer
 MAX_DISCOVERED = 16
@@ -86,7 +88,7 @@ def relevance(err: Error) -> int:
 
 class Response(NamedTuple):
     body: Json
-    sent: float  # read before the request was sent
+    request: Request  # the one that succeeded
 
 
 class Transport:
@@ -126,6 +128,7 @@ class Transport:
         redial_after: float = math.inf,
         max_denials: float = 0,
         tick: float = TICK,
+        first: Member | None = None,
     ) -> Response:
         """Repeat an idempotent request until a member accepts or definitely rejects it.
 
@@ -141,6 +144,7 @@ class Transport:
         A slow call also asks its standby, one request at a time and whatever the other members do.
         redial_after replaces resend_after while a load balancer leaves a TLS handshake unanswered.
         Members are reconfigured one by one, so a denial is retried at the others, or max_denials times.
+        first is the member to start with, instead of the one that last responded.
         """
         if patient_until is None:  # a renewal has its own retries
             max_denials = max(max_denials, len(self._configured + self._discovered) - 1)
@@ -151,7 +155,7 @@ class Transport:
         pending: list[Request] = []  # oldest first
         tls_failures: set[Member] = set()
         may_serve = set(self._configured + self._discovered if self._has_worked else [])  # none has denied the call
-        member = (standby.first_member() if standby else None) or self._preferred
+        member = (standby.first_member() if standby else first) or self._preferred
         send_at, failures, refusals = now(), 0, 0
         warn_at = now() + WARN_AFTER if purpose else math.inf
         newest: Request | None = None
@@ -219,7 +223,7 @@ class Transport:
                     self._preferred, self._has_worked, request.member.has_served = request.member, True, True
                     if refusals:
                         self.start_discovery()
-                    return Response(result, request.sent)
+                    return Response(result, request)
                 if isinstance(result, AccessDenied) or result.code == "WRONG_CLUSTER":
                     may_serve.discard(request.member)
                 elif result.code:
@@ -263,6 +267,18 @@ class Transport:
         finally:
             for request in filter(None, [*pending, at_standby]):
                 request.cancel()
+
+    def follow(self, path: Callable[[], str], purpose: str) -> Iterator[Json]:
+        """Yield the lines of a stream. Reopen it whenever it ends, breaks or is silent for the timeout."""
+        member = None
+        while True:
+            line, request = self.call(path(), purpose=purpose, first=member)
+            yield line
+            yield from request.read_stream(self.timeout)
+
+            # A member that is cut off from the others is silent too.
+            member = self._after(request.member)
+            time.sleep(REOPEN_DELAY)
 
     def _start(
         self,
