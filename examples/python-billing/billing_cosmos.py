@@ -39,6 +39,8 @@ def charge(lease, date, customer):
             raise RuntimeError(f"{customer} is guarded by another lease")
         if account.get("last_fencing_token", 0) > lease.token:
             raise coordd.LeaseLost(f"the store rejected stale token {lease.token}")
+        if account.pop("last_fencing_deleted", False):  # the Go guard's tombstone has only the token
+            account |= {"balance": 0, "billed": []}
         if date in account["billed"]:  # an earlier attempt charged this customer
             return
         account |= {"balance": account["balance"] + 10, "billed": account["billed"] + [date],

@@ -20,8 +20,8 @@
 //
 // # Blobs
 //
-// A simple key such as "2026-11/invoices.csv" is used as the name. Other keys are stored as "key-"
-// plus their base64url encoding; the reference has the exact rule. Put replaces a blob with all its
+// A key, such as "2026-11/invoices.csv", is used as the name unchanged. The reference lists the few
+// keys that the guard rejects with guard.ErrInvalid instead. Put replaces a blob with all its
 // properties and metadata. Delete leaves an empty blob as a tombstone. A blob without a token
 // counts as token 0.
 //

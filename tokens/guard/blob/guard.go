@@ -35,7 +35,7 @@ const maxData = 256 << 20
 // every call on the guard returns that error. Documents are limited to 256 MiB, and even claiming a
 // larger blob fails with guard.ErrInvalid.
 func New(client *container.Client, scope string, options ...Option) *Guard {
-	c := items.Config{Scope: scope, Field: items.DefaultField, MaxData: maxData}
+	c := items.Config{Scope: scope, Field: items.DefaultField, MaxData: maxData, CheckKey: checkKey}
 	for _, o := range options {
 		o(&c)
 	}

@@ -39,6 +39,10 @@ func (g *Guard) Published(ctx context.Context, key string) (guard.Publication, e
 	if g.Err != nil {
 		return guard.Publication{}, g.Err
 	}
+	if err := g.CheckKey(key); err != nil {
+		return guard.Publication{}, err
+	}
+
 	current, err := g.store.Load(ctx, key)
 	switch {
 	case err != nil:

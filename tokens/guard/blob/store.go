@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"strings"
 
 	"github.com/Azure/azure-sdk-for-go/sdk/azcore"
 	"github.com/Azure/azure-sdk-for-go/sdk/azcore/streaming"
@@ -12,6 +13,7 @@ import (
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/blockblob"
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/container"
 
+	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/internal/objects"
 	"github.com/coordd/coordd/tokens/guard/items"
 )
@@ -28,8 +30,16 @@ var (
 	_ items.Raiser = (*store)(nil)
 )
 
+// checkKey also rejects the names that Azure changes: it reads a backslash as a slash, and drops trailing dots.
+func checkKey(key string) error {
+	if strings.Contains(key, `\`) || strings.Contains(key+"/", "./") {
+		return guard.Invalidf("key", key, "a path without backslashes, and without segments that end with a dot")
+	}
+	return objects.CheckKey(key)
+}
+
 func (s *store) blob(key string) *blockblob.Client {
-	return s.client.NewBlockBlobClient(objects.Name(key))
+	return s.client.NewBlockBlobClient(key)
 }
 
 // conditions lists the headers that identify a write.
@@ -71,7 +81,7 @@ func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 	if current.Deleted {
 		return current, nil
 	}
-	if current.Data, err = objects.Read(objects.Name(key), body, r.ContentLength, s.maxSize); err != nil {
+	if current.Data, err = objects.Read(key, body, r.ContentLength, s.maxSize); err != nil {
 		return items.Item{}, fmt.Errorf("read the blob of %q: %w", key, classify(err))
 	}
 	return current, nil

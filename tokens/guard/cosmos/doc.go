@@ -29,9 +29,8 @@
 // system fields such as _etag. The JSON is re-encoded, and numbers have the store's precision. Any
 // other data is stored as base64 in last_fencing_data.
 //
-// A key is used as the ID if it consists of letters, digits and . _ : @ -, starts with a letter or
-// digit, does not end with a dot, and has no "fence-" or "key-" prefix. Otherwise the ID is "key-"
-// plus the key in base64url.
+// A key is used as the ID unchanged. The reference lists the few keys that the guard rejects with
+// guard.ErrInvalid instead.
 //
 // Delete leaves a tombstone with last_fencing_deleted true, which your own queries must exclude. A
 // document without a token counts as token 0.

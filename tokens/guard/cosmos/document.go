@@ -38,8 +38,7 @@ const (
 )
 
 // encode converts an item to a document, in the format described in the package comment.
-func (s *store) encode(key string, path []string, it items.Item) ([]byte, error) {
-	id := documentID(key)
+func (s *store) encode(id string, path []string, it items.Item) ([]byte, error) {
 	doc, isDocument := parse(it.Data, id)
 	switch {
 	case it.Deleted:

@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"errors"
 	"reflect"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -13,29 +12,22 @@ import (
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
-func TestDocumentIDsAreValidAndUnique(t *testing.T) {
-	scope := "a lease/with ? # \\ \" é and more"
-	ids := map[string]string{fenceID(scope): "the fence"}
-	allowed := regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._:@-]*$`)
-	keys := []string{
-		"cursor", "invoice-2026-11.json", "a:b@c", "a/b", "a_b", "a?b", "a#b", `a\b`, `a"b`, "a b", "a b ", "a%20b",
-		"ä", "\x00", ".", "..", "a.",
-		"-a", "A", "a", fenceID(scope), "fence-", "key-", "key", documentID("a/b"), documentID(documentID("a/b")),
-		strings.Repeat("x", 512), strings.Repeat("/", 512),
-	}
-	for _, k := range keys {
-		id := documentID(k)
-		if other, taken := ids[id]; taken {
-			t.Errorf("%q and %q have the ID %q", k, other, id)
-		}
-		ids[id] = k
-		if !allowed.MatchString(id) || len(id) > 1023 {
-			t.Errorf("%q has the ID %q", k, id)
-		}
-	}
-	for _, k := range []string{"cursor", "invoice-2026-11.json", "A:1@2_3"} {
-		if documentID(k) != k {
-			t.Errorf("%q has the ID %q, want the key itself", k, documentID(k))
+func TestCheckKey(t *testing.T) {
+	for _, tt := range []struct {
+		keys                []string
+		shared, perDocument bool // whether that mode accepts them
+	}{
+		{[]string{"cobrança-7", "tenant|7", "02:00+00:00", "key-7", "a b", "a%20b"}, true, true},
+		{[]string{"a/b", `a\b`, "a?b", "a#b", "a ", "\x00", ".", ".."}, false, false},
+		{[]string{`a"b`, fenceID("nightly")}, false, true},
+		{[]string{"\U0001F600"}, true, false},
+	} {
+		for _, key := range tt.keys {
+			for perDocument, want := range map[bool]bool{false: tt.shared, true: tt.perDocument} {
+				if err := testStore(perDocument).checkKey(key); (err == nil) != want {
+					t.Errorf("%q, per document %t: got %v, want accepted %t", key, perDocument, err, want)
+				}
+			}
 		}
 	}
 }

@@ -79,6 +79,7 @@ func New(container *azcosmos.ContainerClient, scope string, options ...Option) *
 		partition: c.partition, perDocument: c.perDocument, charge: c.charge,
 	}
 	c.Store, c.Err = s, c.validate(container)
+	c.CheckKey = s.checkKey
 	if !c.perDocument {
 		s.fence = newFence(s, c.parallel)
 		c.Fence = s.fence

@@ -2,26 +2,36 @@ package cosmos
 
 import (
 	"encoding/base64"
-	"regexp"
 	"strings"
+	"unicode"
+
+	"github.com/coordd/coordd/tokens/guard"
 )
 
-// Prefixes of encoded IDs.
-const (
-	fencePrefix = "fence-"
-	keyPrefix   = "key-"
-)
+const fencePrefix = "fence-"
 
-// plain matches keys that need no encoding. The service forbids / \ ? # in IDs, and the SDK does
-// not JSON-escape IDs in batches.
-var plain = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._:@-]*[A-Za-z0-9_:@-])?$`)
+// checkKey rejects a key that cannot be a document's ID. Storing it under another ID would hide the document, and its
+// token, from other programs.
+func (s *store) checkKey(key string) error {
+	isSupplementary := func(r rune) bool { return r > 0xFFFF }
 
-// documentID returns the ID for key. Keys with a reserved prefix are encoded to avoid collisions.
-func documentID(key string) string {
-	if plain.MatchString(key) && !strings.HasPrefix(key, fencePrefix) && !strings.HasPrefix(key, keyPrefix) {
-		return key
+	switch {
+	case strings.ContainsAny(key, `/\?#`) || strings.ContainsFunc(key, unicode.IsControl):
+		return guard.Invalidf("key", key, `an ID without / \ ? # or control characters`)
+
+	case key == "." || key == ".." || strings.HasSuffix(key, " "):
+		return guard.Invalidf("key", key, `an ID that is not "." or "..", and does not end with a space`)
+
+	case s.perDocument && strings.ContainsFunc(key, isSupplementary):
+		return guard.Invalidf("key", key, "no characters above U+FFFF, which the SDK cannot send as a partition key")
+
+	case !s.perDocument && strings.Contains(key, `"`):
+		return guard.Invalidf("key", key, "no double quotes, which the SDK cannot send in a batch")
+
+	case !s.perDocument && strings.HasPrefix(key, fencePrefix):
+		return guard.Invalidf("key", key, "a key without the prefix %s (reserved for fences)", fencePrefix)
 	}
-	return keyPrefix + base64.RawURLEncoding.EncodeToString([]byte(key))
+	return nil
 }
 
 func fenceID(scope string) string {

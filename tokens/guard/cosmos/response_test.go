@@ -250,7 +250,7 @@ func TestFencesAndTombstonesNeverExpire(t *testing.T) {
 		if err := errors.Join(g.Put(ctx, key, nil), g.Delete(ctx, key)); err != nil {
 			t.Fatal(err)
 		}
-		if got := ttl(g.store, documentID(key)); got != "-1" {
+		if got := ttl(g.store, key); got != "-1" {
 			t.Errorf("tombstone: got ttl %s, want -1", got)
 		}
 	}
@@ -261,11 +261,11 @@ func TestFencesAndTombstonesNeverExpire(t *testing.T) {
 	other := uniqueName("other")
 	doc := document{}
 	doc.set(ttlField, 60)
-	(&raw{store: each.store}).upsert(t, documentID(other), doc)
+	(&raw{store: each.store}).upsert(t, other, doc)
 	if _, err := each.Get(ctx, other); err != nil {
 		t.Fatal(err)
 	}
-	if got := ttl(each.store, documentID(other)); got != "-1" {
+	if got := ttl(each.store, other); got != "-1" {
 		t.Errorf("claimed document: got ttl %s, want -1", got)
 	}
 }

@@ -120,7 +120,7 @@ func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 	if _, err := s.ensureChecked(ctx); err != nil {
 		return items.Item{}, err
 	}
-	text, etag, err := s.read(ctx, documentID(key))
+	text, etag, err := s.read(ctx, key)
 	if err != nil || text == nil {
 		return items.Item{}, err
 	}
@@ -137,7 +137,7 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	id, prev := documentID(w.Key), azcore.ETag(w.Prev.Version)
+	id, prev := w.Key, azcore.ETag(w.Prev.Version)
 	switch {
 	case w.Prev.Exists && prev == "": // the last response had no ETag, so force a read
 		return "", &items.ConflictError{}
@@ -168,7 +168,7 @@ func (s *store) Raise(ctx context.Context, key string, current items.Item, next 
 	p.AppendSet("/"+s.fields.token, uint64(next.Token))
 	p.AppendSet("/"+s.fields.scope, next.Scope)
 	p.AppendSet("/"+s.fields.write, next.WriteID)
-	id, prev := documentID(key), azcore.ETag(current.Version)
+	id, prev := key, azcore.ETag(current.Version)
 	if s.fence != nil {
 		return s.fence.swap(ctx, next, false, func(b *azcosmos.TransactionalBatch) {
 			b.PatchItem(id, p, &azcosmos.TransactionalBatchItemOptions{IfMatchETag: &prev})

@@ -107,7 +107,7 @@ func (r *raw) Seed(t testing.TB, key string, data []byte, token any) {
 	if token != nil {
 		doc.set(r.store.fields.token, token)
 	}
-	r.upsert(t, documentID(key), doc)
+	r.upsert(t, key, doc)
 }
 
 func (r *raw) upsert(t testing.TB, id string, doc document) {
@@ -128,8 +128,7 @@ func (r *raw) upsert(t testing.TB, id string, doc document) {
 // Inspect implements guardtest.Raw.
 func (r *raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 	t.Helper()
-	id := documentID(key)
-	text, _, err := r.store.read(t.Context(), id)
+	text, _, err := r.store.read(t.Context(), key)
 	if err != nil {
 		t.Error(err)
 	}
@@ -156,7 +155,7 @@ func (r *raw) Inspect(t testing.TB, _, key string) (tokens.Token, []byte) {
 // SetFence implements guardtest.Raw.
 func (r *raw) SetFence(t testing.TB, scope, key string, token tokens.Token) {
 	t.Helper()
-	id := documentID(key)
+	id := key
 	if r.store.fence != nil {
 		id = fenceID(scope)
 	}
@@ -179,5 +178,5 @@ func (r *raw) SetFence(t testing.TB, scope, key string, token tokens.Token) {
 
 // History implements guardtest.History.
 func (r *raw) History(t testing.TB, _, key string) []tokens.Token {
-	return r.chain.Tokens(t, documentID(key))
+	return r.chain.Tokens(t, key)
 }

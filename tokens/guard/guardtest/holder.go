@@ -223,16 +223,26 @@ func keys(c *fixture) {
 			c.wantErr(op.do(c.withToken(base+1), g, bad), fmt.Sprintf("%s of key %.9q", op.name, bad), guard.ErrInvalid)
 		}
 	}
-	odd := []string{
-		c.key + " /ü?#\\'\"%41+&", c.key + "/../x", c.key + "é", strings.ToUpper(c.key) + "x",
-		strings.ToLower(c.key) + "x",
-	}
+
+	odd := []string{c.key + " ü|'%41+&", c.key + "é", strings.ToUpper(c.key) + "x", strings.ToLower(c.key) + "x"}
 	for _, k := range odd {
 		c.must(g.Put(c.withToken(base+1), k, []byte(k)), "Put "+k)
 	}
+
+	// A guard may reject these, but must not store them under another name.
+	for _, k := range []string{c.key + " /ü?#\\'\"%41+&", c.key + "/../x"} {
+		if err := g.Put(c.withToken(base+1), k, []byte(k)); !errors.Is(err, guard.ErrInvalid) {
+			c.must(err, "Put "+k)
+			odd = append(odd, k)
+		}
+	}
+
 	for _, k := range odd {
 		if got, err := g.Get(c.withToken(base+1), k); string(got) != k || err != nil {
 			c.Errorf("Get %q: got %q (%v), want its own data", k, got, err)
+		}
+		if _, got := c.store.Raw.Inspect(c, c.scope, k); string(got) != k {
+			c.Errorf("the store has %q under %q, want that key's data", got, k)
 		}
 	}
 }

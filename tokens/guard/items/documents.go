@@ -28,6 +28,8 @@ type Config struct {
 	Field string
 	// MaxKey (default 512) and MaxData (default unlimited) are size limits in bytes.
 	MaxKey, MaxData int
+	// CheckKey, if set, returns a *guard.InvalidError for a key that the store cannot use as it is.
+	CheckKey func(key string) error
 	// Err, if set, is returned by every call. Constructors use it to report invalid options.
 	Err error
 }
@@ -105,6 +107,12 @@ func (d *Documents) validate(keys []string) error {
 	for _, k := range keys {
 		if k == "" || len(k) > d.MaxKey || !utf8.ValidString(k) {
 			return guard.Invalidf("key", fmt.Sprintf("%.40s", k), "1 to %d bytes of UTF-8", d.MaxKey)
+		}
+
+		if d.CheckKey != nil {
+			if err := d.CheckKey(k); err != nil {
+				return err
+			}
 		}
 	}
 	return nil

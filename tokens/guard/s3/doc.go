@@ -24,8 +24,8 @@
 //
 // # Objects
 //
-// A simple key such as "2026-11/invoices.csv" is used as the name. Other keys are stored as "key-"
-// plus their base64url encoding; the reference has the exact rule. Delete leaves a manifest with
+// A key, such as "2026-11/invoices.csv", is used as the name unchanged. The reference lists the few
+// keys that the guard rejects with guard.ErrInvalid instead. Delete leaves a manifest with
 // last_fencing_deleted true.
 //
 // An object from another program counts as token 0, unless it is a JSON object with a

@@ -4,6 +4,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 
 	"github.com/coordd/coordd/tokens/guard"
+	"github.com/coordd/coordd/tokens/guard/internal/objects"
 	"github.com/coordd/coordd/tokens/guard/items"
 )
 
@@ -39,7 +40,7 @@ const maxObject = maxData + 1<<20
 // every call on the guard returns that error. Documents are limited to 256 MiB, and even claiming
 // an oversized object fails with guard.ErrInvalid.
 func New(client *s3.Client, bucket, scope string, options ...Option) *Guard {
-	c := items.Config{Scope: scope, Field: items.DefaultField, MaxData: maxData}
+	c := items.Config{Scope: scope, Field: items.DefaultField, MaxData: maxData, CheckKey: objects.CheckKey}
 	for _, o := range options {
 		o(&c)
 	}

@@ -152,12 +152,12 @@ func TestTokenInLegacyJSONIsHonored(t *testing.T) {
 		`{"x": 1, "last_fencing_scope": "another"}`: guard.ErrScope,
 	} {
 		key := uniqueName("key")
-		r.put(t, objects.Name(key), []byte(text))
+		r.put(t, key, []byte(text))
 		got, err := g.Get(withToken(t, scope, 7), key)
 		if !errors.Is(err, wantErr) || wantErr == nil && string(got) != text {
 			t.Errorf("%s: got %q, %v, want %v", text, got, err, wantErr)
 		}
-		current, _, _ := g.store.get(t.Context(), objects.Name(key))
+		current, _, _ := g.store.get(t.Context(), key)
 		if wantErr != nil && string(current) != text {
 			t.Errorf("%s was changed to %s", text, current)
 		}
@@ -290,7 +290,7 @@ func TestOversizedObjectsAreRejected(t *testing.T) {
 			t.Fatalf("got a limit of %d bytes, want %d", g.store.maxSize, maxObject)
 		}
 		r, ctx, key := &raw{g.store}, withToken(t, scope, 7), uniqueName("key")
-		r.put(t, objects.Name(key), bytes.Repeat([]byte("x"), 1000))
+		r.put(t, key, bytes.Repeat([]byte("x"), 1000))
 		if err := g.Put(ctx, name, bytes.Repeat([]byte("x"), 1000)); err != nil {
 			t.Fatal(err)
 		}

@@ -23,7 +23,11 @@ func (g *Guard) Published(ctx context.Context, key string) (guard.Publication, e
 	if g.Err != nil {
 		return guard.Publication{}, g.Err
 	}
-	text, etag, err := g.store.get(ctx, objects.Name(key))
+	if err := g.CheckKey(key); err != nil {
+		return guard.Publication{}, err
+	}
+
+	text, etag, err := g.store.get(ctx, key)
 	if err != nil {
 		return guard.Publication{}, err
 	}

@@ -15,7 +15,6 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/tokens/guard"
 	"github.com/coordd/coordd/tokens/guard/guardtest"
-	"github.com/coordd/coordd/tokens/guard/internal/objects"
 )
 
 func TestPublishIsAtomic(t *testing.T) {
@@ -60,15 +59,14 @@ func TestPutAndPublishBothDetectLostFence(t *testing.T) {
 		if err := tt.first(g, withToken(t, scope, 9), key); err != nil {
 			t.Fatal(err)
 		}
-		object := objects.Name(key)
 		if _, err := g.store.client.DeleteObject(t.Context(),
-			&s3.DeleteObjectInput{Bucket: aws.String(bucket), Key: &object}); err != nil {
+			&s3.DeleteObjectInput{Bucket: aws.String(bucket), Key: &key}); err != nil {
 			t.Fatal(err)
 		}
 		if err := tt.second(g, withToken(t, scope, tt.token), key); !errors.Is(err, guard.ErrFenceLost) {
 			t.Errorf("%s: got %v, want ErrFenceLost", name, err)
 		}
-		if _, etag, err := g.store.get(t.Context(), object); etag != "" || err != nil {
+		if _, etag, err := g.store.get(t.Context(), key); etag != "" || err != nil {
 			t.Errorf("%s: got %q, %v, want no object", name, etag, err)
 		}
 	}

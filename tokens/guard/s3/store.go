@@ -68,7 +68,7 @@ func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 		if err := backoff.Conflict(ctx, n, nil); err != nil {
 			return items.Item{}, err
 		}
-		text, etag, err := s.get(ctx, objects.Name(key))
+		text, etag, err := s.get(ctx, key)
 		if err != nil || etag == "" {
 			return items.Item{}, err
 		}
@@ -160,7 +160,7 @@ func (s inline) Swap(ctx context.Context, w items.Swap) (string, error) {
 // Raise implements items.Raiser. It preserves the rest of a manifest, and converts a legacy object
 // to one.
 func (s *store) Raise(ctx context.Context, key string, prev items.Item, next items.Meta) (string, error) {
-	text, etag, err := s.get(ctx, objects.Name(key))
+	text, etag, err := s.get(ctx, key)
 	if err != nil {
 		return "", err
 	}
@@ -186,7 +186,7 @@ func (s *store) swap(
 		return "", err
 	}
 	in := &s3.PutObjectInput{
-		Bucket: &s.bucket, Key: aws.String(objects.Name(key)), Body: bytes.NewReader(text),
+		Bucket: &s.bucket, Key: aws.String(key), Body: bytes.NewReader(text),
 		ContentType: aws.String("application/json"),
 	}
 	prevETag, _ := parseVersion(prev.Version)

@@ -118,12 +118,12 @@ func (r *raw) putManifest(t testing.TB, key string, m manifest) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r.put(t, objects.Name(key), text)
+	r.put(t, key, text)
 }
 
 func (r *raw) manifest(t testing.TB, key string) manifest {
 	t.Helper()
-	text, _, err := r.store.get(t.Context(), objects.Name(key))
+	text, _, err := r.store.get(t.Context(), key)
 	if err != nil {
 		t.Error(err)
 	}
@@ -135,7 +135,7 @@ func (r *raw) manifest(t testing.TB, key string) manifest {
 func (r *raw) Seed(t testing.TB, key string, content []byte, token any) {
 	t.Helper()
 	if token == nil {
-		r.put(t, objects.Name(key), content) // a plain object
+		r.put(t, key, content) // a plain object
 		return
 	}
 	object := objects.DataPrefix(key) + "injected"
@@ -168,7 +168,7 @@ func (r *raw) SetFence(t testing.TB, _, key string, token tokens.Token) {
 	t.Helper()
 	if token == 0 {
 		if _, err := r.store.client.DeleteObject(t.Context(),
-			&s3.DeleteObjectInput{Bucket: aws.String(bucket), Key: aws.String(objects.Name(key))}); err != nil {
+			&s3.DeleteObjectInput{Bucket: aws.String(bucket), Key: aws.String(key)}); err != nil {
 			t.Fatal(err)
 		}
 		return
@@ -187,14 +187,13 @@ type versioned struct {
 // History implements guardtest.History. The fake lists versions oldest first.
 func (v *versioned) History(t testing.TB, _, key string) (all []tokens.Token) {
 	t.Helper()
-	object := objects.Name(key)
-	list, err := v.backend.ListBucketVersions(bucket, &gofakes3.Prefix{HasPrefix: true, Prefix: object}, nil)
+	list, err := v.backend.ListBucketVersions(bucket, &gofakes3.Prefix{HasPrefix: true, Prefix: key}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, item := range list.Versions {
-		if version, ok := item.(*gofakes3.Version); ok && version.Key == object {
-			all = append(all, v.token(t, object, version.VersionID))
+		if version, ok := item.(*gofakes3.Version); ok && version.Key == key {
+			all = append(all, v.token(t, key, version.VersionID))
 		}
 	}
 	return all

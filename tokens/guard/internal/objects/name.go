@@ -4,28 +4,49 @@ import (
 	"encoding/base64"
 	"regexp"
 	"strings"
+	"unicode"
+
+	"github.com/coordd/coordd/tokens/guard"
 )
 
 const (
-	// encodedPrefix marks a base64-encoded key.
+	// encodedPrefix marks a base64-encoded file name.
 	encodedPrefix = "key-"
 	// dataSuffix marks the directory of a key's data objects.
-	dataSuffix = ".data"
+	dataSuffix = ".data/"
 )
 
-// plain matches names that no store or proxy normalizes.
-var plain = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9._:@-]*(/[A-Za-z0-9_][A-Za-z0-9._:@-]*)*$`)
-
-// Name returns the object name for key. That is the key itself if it matches plain, does not start
-// with "key-", and has no segment that ends in "." or ".data". Otherwise it is "key-" plus the key
-// in base64url, at most 687 bytes for a 512-byte key.
-func Name(key string) string {
-	ends := func(suffix string) bool { return strings.Contains(key+"/", suffix+"/") }
-	if plain.MatchString(key) && !strings.HasPrefix(key, encodedPrefix) && !ends(".") && !ends(dataSuffix) {
-		return key
+// CheckKey rejects a key that could address another key's object. Any other key is its object's name.
+func CheckKey(key string) error {
+	if strings.Contains(key, dataSuffix) {
+		return guard.Invalidf("key", key, "a key without %s (reserved for data objects)", dataSuffix)
 	}
-	return encodedPrefix + base64.RawURLEncoding.EncodeToString([]byte(key))
+
+	if strings.ContainsFunc(key, unicode.IsControl) {
+		return guard.Invalidf("key", key, "a key without control characters")
+	}
+
+	// Some stores and proxies normalize paths.
+	for segment := range strings.SplitSeq(key, "/") {
+		if segment == "" || segment == "." || segment == ".." {
+			return guard.Invalidf("key", key, `a path without empty, "." or ".." segments`)
+		}
+	}
+	return nil
 }
 
-// DataPrefix returns the prefix, ending in "/", of key's data objects. No result of Name has it.
-func DataPrefix(key string) string { return Name(key) + dataSuffix + "/" }
+// DataPrefix returns the prefix, ending in "/", of key's data objects. No valid key has it.
+func DataPrefix(key string) string { return key + dataSuffix }
+
+// plain matches names that no store or proxy normalizes, unless a segment ends with a dot.
+var plain = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9._:@-]*(/[A-Za-z0-9_][A-Za-z0-9._:@-]*)*$`)
+
+// fileObject returns the end of a published file's object name. It may be encoded, because readers get it from the
+// file list.
+func fileObject(name string) string {
+	hasTrailingDot := strings.Contains(name+"/", "./")
+	if plain.MatchString(name) && !hasTrailingDot && !strings.HasPrefix(name, encodedPrefix) {
+		return name
+	}
+	return encodedPrefix + base64.RawURLEncoding.EncodeToString([]byte(name))
+}

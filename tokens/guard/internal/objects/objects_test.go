@@ -11,20 +11,20 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
-func TestNameEncodesUnsafeKeys(t *testing.T) {
+func TestFileObjectEncodesUnsafeNames(t *testing.T) {
 	for _, key := range []string{
 		"cursor", "2026-11/invoices.csv", "a/_b", "A:b@c", "x.data.y", strings.Repeat("k", 512),
 	} {
-		if got := Name(key); got != key {
+		if got := fileObject(key); got != key {
 			t.Errorf("%q: got %q, want the key itself", key, got)
 		}
 	}
 	seen := map[string]string{}
 	for _, key := range []string{
 		"..", ".", "a/../b", "a/./b", "/a", "a/", "a//b", "a.", "a./b", `a\b`, "a b", "ä", "a%41", "a?b", "a#b",
-		"key-YQ", "-a", "a/-b", "x.data/y", "x.data", "x.data/", "x.data/y.data", strings.Repeat("ü", 256),
+		"key-YQ", "-a", "a/-b", strings.Repeat("ü", 256),
 	} {
-		got := Name(key)
+		got := fileObject(key)
 		if got == key || !plain.MatchString(got) || len(got) > 687 {
 			t.Errorf("%q: got %q, want a plain name of at most 687 bytes", key, got)
 		}
@@ -33,8 +33,19 @@ func TestNameEncodesUnsafeKeys(t *testing.T) {
 		}
 		seen[got] = key
 	}
-	if got := DataPrefix("a/b"); got != "a/b.data/" || Name(got+"x") == got+"x" {
-		t.Errorf("got %q, want a prefix that no key maps to", got)
+}
+
+func TestCheckKey(t *testing.T) {
+	for _, key := range []string{"a/b", "key-7", "-a", "x.data", "ä ?#%41", ".hidden"} {
+		if err := CheckKey(key); err != nil {
+			t.Errorf("%q: %v", key, err)
+		}
+	}
+
+	for _, key := range []string{"..", "a/./b", "/a", "a/", "a//b", "a\n", DataPrefix("a") + "b"} {
+		if err := CheckKey(key); !errors.Is(err, guard.ErrInvalid) {
+			t.Errorf("%q: got %v, want ErrInvalid", key, err)
+		}
 	}
 }
 

@@ -66,7 +66,7 @@ func List(key string, files map[string]io.ReadSeeker) ([]guard.File, error) {
 			return nil, guard.Invalidf("file", fmt.Sprintf("%s of %d bytes", name, size),
 				"at most %d bytes", int64(maxFileSize))
 		}
-		list = append(list, guard.File{Name: name, Object: prefix + Name(name), Size: size, SHA256: sum})
+		list = append(list, guard.File{Name: name, Object: prefix + fileObject(name), Size: size, SHA256: sum})
 	}
 	return list, nil
 }
