@@ -276,6 +276,10 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 // serveStatus serves the Status RPC. It returns the leader's view to a caller that cannot reach the
 // leader itself.
 func (rp *reporter) serveStatus(ctx context.Context, req *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error) {
+	if !server.FollowsRedirects(ctx) {
+		return rp.statusAnywhere(ctx, req)
+	}
+
 	_, err := rp.lessors.require()
 	redirect, ok := err.(*leases.NotLeaderError)
 	if !ok || redirect.Leader == "" || !server.WantsForwarding(ctx) {

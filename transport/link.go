@@ -132,6 +132,7 @@ func newLink(
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{
 			Time: wire.ClientPing, Timeout: wire.PingTimeout, PermitWithoutStream: true,
 		}),
+		grpc.WithUserAgent(wire.UserAgent),
 		grpc.WithIdleTimeout(idle),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithMaxHeaderListSize(wire.MaxHeaders),

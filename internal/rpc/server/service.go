@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -33,7 +34,7 @@ type ServiceConfig struct {
 	Backend leases.Backend
 	// Cluster reaches whichever node is serving, and defaults to Backend. The Service uses it to
 	// withdraw attempts that it generated, even after Backend has stopped serving, and for calls
-	// that ask to be forwarded.
+	// that it forwards.
 	Cluster leases.Backend
 	// Status serves the Status call. The request is already validated.
 	Status func(context.Context, *coorddv1.StatusRequest) (*coorddv1.StatusResponse, error)
@@ -165,9 +166,15 @@ func WantsForwarding(ctx context.Context) bool {
 	return slices.Contains(metadata.ValueFromIncomingContext(ctx, wire.ForwardHeader), "true")
 }
 
-// backendFor returns the backend for a call.
+// FollowsRedirects reports whether the caller finds the serving node itself. A generated client does not.
+func FollowsRedirects(ctx context.Context) bool {
+	agent := metadata.ValueFromIncomingContext(ctx, "user-agent")
+	return len(agent) > 0 && strings.HasPrefix(agent[0], wire.UserAgent)
+}
+
+// backendFor returns the backend for any call but Session.
 func (s *Service) backendFor(ctx context.Context) leases.Backend {
-	if WantsForwarding(ctx) {
+	if !FollowsRedirects(ctx) || WantsForwarding(ctx) {
 		return s.cluster
 	}
 	return s.backend

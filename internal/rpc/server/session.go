@@ -178,7 +178,12 @@ func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain s
 		}
 		_ = ss.stream.SendHeader(nil) // as below, because finding the delegate may wait for the leader
 	}
-	s, err = ss.backendFor(ctx).Open(ctx, id, domain, ss.out.event)
+
+	backend := ss.backend
+	if WantsForwarding(ctx) {
+		backend = ss.cluster
+	}
+	s, err = backend.Open(ctx, id, domain, ss.out.event)
 	if mayQueue && admission.NotServed(err) && (domain != "" || !ss.opens.MayReject()) {
 		_ = ss.stream.SendHeader(nil) // tells the client that the connection works
 		waiting, stop := ss.untilClosed(ctx, 0)

@@ -49,7 +49,7 @@ var errorMappings = []errorMapping{
 	{leases.ErrInvalid, coorddv1.Code_CODE_INVALID, codes.InvalidArgument},
 	{leases.ErrMissed, coorddv1.Code_CODE_MISSED, codes.OutOfRange},
 	{leases.ErrExhausted, coorddv1.Code_CODE_EXHAUSTED, codes.ResourceExhausted},
-	{leases.ErrNotLeader, coorddv1.Code_CODE_NOT_LEADER, codes.FailedPrecondition},
+	{leases.ErrNotLeader, coorddv1.Code_CODE_NOT_LEADER, codes.Unavailable},
 	{leases.ErrNoQuorum, coorddv1.Code_CODE_NO_QUORUM, codes.Unavailable},
 	{leases.ErrExpired, coorddv1.Code_CODE_EXPIRED, codes.Aborted},
 	{leases.ErrReleased, coorddv1.Code_CODE_RELEASED, codes.Aborted},

@@ -23,6 +23,10 @@ const (
 	ResponseMargin = 200 * time.Millisecond
 )
 
+// UserAgent starts the gRPC user agent of package transport. It tells a node that the caller follows
+// redirects. Members send it too, so a call is forwarded at most once.
+const UserAgent = "coordd-transport"
+
 // ForwardHeader is the gRPC header that asks a node to forward a call instead of redirecting it.
 const ForwardHeader = "coordd-forward"
 

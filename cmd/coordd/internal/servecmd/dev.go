@@ -185,6 +185,7 @@ func devMembers(addrs []string, sockets string, store arbiter.Store, log *slog.L
 			Name:             name,
 			Site:             "dev",
 			InMemory:         true,
+			Reflection:       true,
 			Listen:           addr,
 			HTTP:             defaultHTTPAddr(addr, false),
 			ElectionTimeout:  devElectionTimeout,

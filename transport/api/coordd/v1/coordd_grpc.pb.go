@@ -41,8 +41,8 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // The leader serves most names. A name such as "@jobs/42" is served by the delegate of its domain,
-// "@jobs". Any other node returns NotLeader with the address of the leader or delegate. It forwards
-// the call instead if the request has the header "coordd-forward: true".
+// "@jobs". Any other node forwards the call. Session instead returns NotLeader with the address of
+// the leader or delegate, unless the request has the header "coordd-forward: true".
 type CoorddClient interface {
 	// Session is a client's stream to the serving node. The client sends Open. The node replies
 	// with Opened, or with an error status and the end of the stream. Calls and replies then
@@ -235,8 +235,8 @@ type Coordd_WatchClient = grpc.ServerStreamingClient[WatchResponse]
 // for forward compatibility.
 //
 // The leader serves most names. A name such as "@jobs/42" is served by the delegate of its domain,
-// "@jobs". Any other node returns NotLeader with the address of the leader or delegate. It forwards
-// the call instead if the request has the header "coordd-forward: true".
+// "@jobs". Any other node forwards the call. Session instead returns NotLeader with the address of
+// the leader or delegate, unless the request has the header "coordd-forward: true".
 type CoorddServer interface {
 	// Session is a client's stream to the serving node. The client sends Open. The node replies
 	// with Opened, or with an error status and the end of the stream. Calls and replies then
