@@ -221,11 +221,9 @@ cross: ## check the linux/arm64 and darwin/arm64 builds
 	$(STEP) 'build for darwin/arm64' env GOOS=darwin GOARCH=arm64 go build -o /dev/null ./cmd/coordd
 	$(STEP) 'vet for darwin/arm64' env GOOS=darwin GOARCH=arm64 go vet ./...
 
-BUF_GENERATE := $(TOOL) buf generate transport/api --template transport/api/buf.gen.yaml
-
 .PHONY: generate
 generate: ## regenerate Go code and the OpenAPI file from the protos
-	$(BUF_GENERATE)
+	scripts/generate .
 
 .PHONY: generate-cli
 generate-cli: ## regenerate docs/reference/cli.md from the commands
@@ -234,4 +232,4 @@ generate-cli: ## regenerate docs/reference/cli.md from the commands
 .PHONY: generate-check
 generate-check:
 	$(STEP) 'proto lint' $(TOOL) buf lint transport/api
-	$(STEP) 'generated code' scripts/generated $(BUF_GENERATE)
+	$(STEP) 'generated code' scripts/generated

@@ -469,6 +469,36 @@ func TestPreferHeaderSetsTheTimeoutOfARenewal(t *testing.T) {
 	}
 }
 
+// schema is part of an OpenAPI schema.
+type schema struct {
+	Properties map[string]*schema
+	Enum       []any
+}
+
+func TestOpenAPIDescribesErrors(t *testing.T) {
+	var doc struct {
+		Components struct{ Schemas map[string]schema }
+	}
+	if err := json.Unmarshal(gateway.OpenAPI, &doc); err != nil {
+		t.Fatal(err)
+	}
+	fields := doc.Components.Schemas["Error"].Properties["error"].Properties
+
+	var got struct{ Error map[string]any }
+	_, body := serve(t, &cluster{}).get(t, "/v1/unknown")
+	if err := json.Unmarshal([]byte(body), &got); err != nil {
+		t.Fatal(err)
+	}
+	for name := range got.Error {
+		if fields[name] == nil {
+			t.Errorf("the schema lacks the field %q", name)
+		}
+	}
+	if !slices.Contains(fields["code"].Enum, got.Error["code"]) {
+		t.Errorf("got %s, want a code in %v", body, fields["code"].Enum)
+	}
+}
+
 func TestOpenAPIListsEveryCall(t *testing.T) {
 	s := serve(t, &cluster{})
 	code, body := s.get(t, "/v1/openapi.json")
@@ -476,9 +506,9 @@ func TestOpenAPIListsEveryCall(t *testing.T) {
 		t.Errorf("got %d and %d bytes, want the file", code, len(body))
 	}
 	var doc struct {
-		Swagger     string
-		Paths       map[string]map[string]any
-		Definitions map[string]struct{ Properties map[string]any }
+		OpenAPI    string
+		Paths      map[string]map[string]any
+		Components struct{ Schemas map[string]schema }
 	}
 	if err := json.Unmarshal([]byte(body), &doc); err != nil {
 		t.Fatal(err)
@@ -495,15 +525,15 @@ func TestOpenAPIListsEveryCall(t *testing.T) {
 		"/v1/job/schedule": "post", "/v1/jobs": "get", "/v1/job/remove": "post", "/v1/job/resume": "post",
 		"/v1/job": "get", "/v1/job/pause": "post", "/v1/job/trigger": "post", "/v1/job/cancel": "post",
 	}
-	if len(doc.Paths) != len(calls) || doc.Swagger != "2.0" {
-		t.Errorf("got the paths %v of OpenAPI %s, want %v", slices.Sorted(maps.Keys(doc.Paths)), doc.Swagger, calls)
+	if len(doc.Paths) != len(calls) || !strings.HasPrefix(doc.OpenAPI, "3.") {
+		t.Errorf("got the paths %v of OpenAPI %s, want %v", slices.Sorted(maps.Keys(doc.Paths)), doc.OpenAPI, calls)
 	}
 	for path, method := range calls {
 		if doc.Paths[path][method] == nil || len(doc.Paths[path]) != 1 {
 			t.Errorf("%s: got %v, want %s alone", path, slices.Collect(maps.Keys(doc.Paths[path])), method)
 		}
 	}
-	if doc.Definitions["AcquireResponse"].Properties["acquired_at_unix_ms"] == nil {
-		t.Errorf("got the fields %v, want snake_case names", doc.Definitions["AcquireResponse"])
+	if doc.Components.Schemas["AcquireResponse"].Properties["acquired_at_unix_ms"] == nil {
+		t.Errorf("got the fields %v, want snake_case names", doc.Components.Schemas["AcquireResponse"])
 	}
 }

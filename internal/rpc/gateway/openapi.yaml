@@ -9,10 +9,9 @@ openapiOptions:
           description: Leases with fencing tokens, over HTTP and JSON. See docs/reference/http.md.
         responses:
           default:
-            description: 'Any other status: {"error": {"code": "HELD", "message": "human-readable text", "details": {}}}. The code is a coordd.v1.Code without the CODE_ prefix, and details is the matching detail message of coordd.v1.Status.'
-            schema: {}
-            examples:
-              application/json: '{"error": {"code": "NO_QUORUM", "message": "no quorum", "details": {}}}'
+            description: An error.
+            schema: # scripts/tools/openapi.go derives the error's schema from this message
+              jsonSchema: {ref: .coordd.v1.Status}
   method:
     - method: coordd.v1.Coordd.Watch
       option:

@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
-	"slices"
 	"strings"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
@@ -19,7 +18,7 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-//go:embed openapi.swagger.json
+//go:embed openapi.json
 var openAPI []byte
 
 // route describes one path.
@@ -89,7 +88,7 @@ func (s *Server) newRoutes() (map[string]route, error) {
 	}
 	var doc struct {
 		Paths map[string]map[string]struct {
-			Produces   []string
+			Responses  map[string]struct{ Content map[string]any }
 			Parameters []struct{ Name, In string }
 		}
 	}
@@ -101,10 +100,11 @@ func (s *Server) newRoutes() (map[string]route, error) {
 			r := route{
 				method: strings.ToUpper(method), ctx: s.calls, handler: mux, body: cmp.Or(bodyLimits[path], maxBody),
 			}
-			if slices.Contains(op.Produces, typeLines) {
+			content := op.Responses["200"].Content
+			if content[typeLines] != nil {
 				r.ctx = s.streams
 			}
-			if slices.Contains(op.Produces, typeEvents) {
+			if content[typeEvents] != nil {
 				r.events = events{topics}
 			}
 			for _, p := range op.Parameters {
