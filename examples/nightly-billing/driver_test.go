@@ -75,7 +75,7 @@ func (tr *tracer) write(format string, args ...any) {
 
 // isFenceCheck reports whether query is the guard's first statement in a transaction.
 func isFenceCheck(query string) bool {
-	return strings.Contains(query, " FOR SHARE") || strings.HasSuffix(query, " RETURNING token")
+	return strings.Contains(query, " coordd_guard(") || strings.HasSuffix(query, " RETURNING token")
 }
 
 // beforeCheck applies holdVariable and mutantVariable to a fence check.

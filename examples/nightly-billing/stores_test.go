@@ -106,10 +106,10 @@ func rejectedBySQL(trace string, newer tokens.Token) error {
 	lines = slices.DeleteFunc(lines, func(l string) bool { return strings.HasPrefix(l, "SET ") }) // session timeouts
 	got := lines[max(len(lines)-3, 0):]
 	query, _, _ := strings.Cut(got[min(1, len(got)-1)], ": ")
-	found := regexp.MustCompile(fmt.Sprintf(`: \[%v[ \]]`, newer)) // PostgreSQL also returns a transaction ID
+	found := regexp.MustCompile(fmt.Sprintf(`: \[%v\]|SQLSTATE CD001`, newer)) // SQLite or PostgreSQL
 	if len(got) != 3 || got[0] != "BEGIN" || !isFenceCheck(query) || !found.MatchString(got[1]) ||
 		got[2] != "ROLLBACK" {
-		return fmt.Errorf("the last transaction was %q, want a fence check that returns %v and a ROLLBACK", got, newer)
+		return fmt.Errorf("the last transaction was %q, want a fence check that finds %v and a ROLLBACK", got, newer)
 	}
 	return nil
 }
