@@ -3,6 +3,7 @@ package sqlguard
 import (
 	"context"
 	_ "embed" // for postgresql.sql
+	"fmt"
 	"reflect"
 	"strconv"
 
@@ -62,6 +63,9 @@ func Protect[R any](ctx context.Context, g *Guard, exec func(context.Context, st
 
 	_, err = exec(ctx, g.sql.share, g.Scope(), int64(holder.Token))
 	if moved := g.asMoved(err, holder.Token); moved != nil {
+		if !moved.stale {
+			return fmt.Errorf("token is not claimed: call Claim before the transaction; if you did: %w", moved.Unwrap())
+		}
 		return moved.Unwrap()
 	}
 	if err != nil {
