@@ -105,7 +105,7 @@ func TestRollingUpgrade(t *testing.T) {
 func buildBaseline(t *testing.T) string {
 	t.Helper()
 	dir := t.TempDir()
-	const script = `../../scripts/baseline >"$0/source.tar" && cd "$0" && tar -xf source.tar &&
+	const script = `../../../../scripts/baseline >"$0/source.tar" && cd "$0" && tar -xf source.tar &&
 		go build -buildvcs=false -ldflags "-X $(go list -m)/internal/version.Release=baseline" ./cmd/coordd`
 	if out, err := exec.CommandContext(t.Context(), "sh", "-c", script, dir).CombinedOutput(); err != nil {
 		t.Fatalf("build the baseline: %v\n%s", err, out)
