@@ -13,6 +13,7 @@ import (
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/directory"
+	"github.com/coordd/coordd/node/internal/raftgroup"
 )
 
 // quorumChecker confirms that a leader still has a quorum.
@@ -51,7 +52,9 @@ func (q *quorumChecker) checkBeforeChange(ctx context.Context, g *group, id raft
 
 	var checks errgroup.Group
 	checks.Go(func() error { return q.countConfirmations(ctx, g, term, current) })
-	checks.Go(func() error { return q.countConfirmations(ctx, g, term, others) })
+	if raftgroup.Voters(others) < raftgroup.Voters(current) {
+		checks.Go(func() error { return q.countConfirmations(ctx, g, term, others) })
+	}
 
 	return checks.Wait()
 }

@@ -88,8 +88,8 @@ func (g *Group) watch(name string) <-chan struct{} {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	if _, known := g.jobs[name]; !known && len(g.added) == 0 {
-		g.added <- struct{}{}
+	if _, known := g.jobs[name]; !known {
+		signal(g.added)
 	}
 
 	delete(g.removed, name)

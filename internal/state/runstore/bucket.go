@@ -131,9 +131,12 @@ func (b *bucket) set(r runs.Run, now time.Time, retention time.Duration) (fits b
 	if reserved && r.Outcome != runs.Started {
 		return true
 	}
-	if b.expire(cutoff, maxExpired); !b.full() {
+
+	b.expire(cutoff, maxExpired)
+	if !b.full() {
 		return true
 	}
+
 	b.expire(now.UnixMilli(), maxExpiredIfFull) // a full bucket gets no writes, so the previous one only grows older
 	return !b.full()
 }

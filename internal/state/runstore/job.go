@@ -136,10 +136,12 @@ func (s *Store) SetSchedule(ctx context.Context, req runs.ScheduleRequest) (runs
 		return err
 	})
 	shard, err := s.loadShard(ctx, shardOf(req.Lease))
-	if err = cmp.Or(err, read.Wait()); err == nil {
-		err = shard.checkRoom(req.Lease, s.cfg.Quota(ctx, req.Lease))
-	}
+	err = cmp.Or(err, read.Wait())
 	if err != nil {
+		return runs.Job{}, err
+	}
+
+	if err := shard.checkRoom(req.Lease, s.cfg.Quota(ctx, req.Lease)); err != nil {
 		return runs.Job{}, err
 	}
 

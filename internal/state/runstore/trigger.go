@@ -218,7 +218,8 @@ func (s *Store) Cancel(ctx context.Context, lease string) (c runs.Cancellation, 
 		return c, err
 	}
 	hasResult := old.Outcome == runs.Failed || old.Outcome == runs.Interrupted
-	if c.Stopping = !hasResult && (holder.HeldWith(old.Token) || old.Token > holder.Token); c.Stopping {
+	c.Stopping = !hasResult && (holder.HeldWith(old.Token) || old.Token > holder.Token)
+	if c.Stopping {
 		err = s.cfg.Break(ctx, leases.Ref{Name: lease, Token: old.Token})
 	}
 	_ = s.updateList(ctx, listChange{lease: lease, run: c.Run})

@@ -20,6 +20,7 @@ import (
 	"github.com/coordd/coordd/internal/version"
 )
 
+// Main runs the command in os.Args, and exits with its code.
 func Main() {
 	os.Exit(cli.Execute(context.Background(), rootFor(os.Args[1:]), os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 }
@@ -43,6 +44,7 @@ func emptyRoot() *cobra.Command {
 	}
 }
 
+// NewRoot returns the tree of all commands.
 func NewRoot() *cobra.Command {
 	root := emptyRoot()
 	cli.AddSection(root, "Jobs and leases",

@@ -133,9 +133,6 @@ func ExitCode(err error) int {
 	return ExitInternal
 }
 
-// OneLine returns an error's text on a single line.
-func OneLine(err error) string { return errs.OneLine(err) }
-
 // WithoutPath strips the path from a file error, for messages that already name the file.
 func WithoutPath(err error) error {
 	if path, ok := errors.AsType[*fs.PathError](err); ok {
@@ -173,5 +170,5 @@ func explain(err error) string {
 	case errors.Is(err, leases.ErrUnavailable) && timedOut:
 		next = "check the nodes with coordd status"
 	}
-	return OneLine(errors.New(errs.Join(cause, next)))
+	return errs.OneLine(errors.New(errs.Join(cause, next)))
 }

@@ -165,7 +165,7 @@ func (w triggerWatcher) lookUp(ctx context.Context, queued []runs.Trigger) []tri
 		})
 	}
 	if err := g.Wait(); err != nil {
-		fmt.Fprintf(w.stderr, "coordd: some queued keys may be already completed: %s\n", cli.OneLine(err))
+		fmt.Fprintf(w.stderr, "coordd: some queued keys may be already completed: %s\n", errs.OneLine(err))
 	}
 	return keys
 }
@@ -177,7 +177,7 @@ func (w triggerWatcher) wait(ctx context.Context, keys []triggeredKey, interval 
 		for shown := ""; keys[i].Run.Outcome != runs.Completed; cli.Sleep(ctx, interval) {
 			progress, err := w.poll(ctx, &keys[i])
 			if cli.ExitCode(err) == cli.ExitUnavailable && ctx.Err() == nil {
-				progress = "still waiting: " + cli.OneLine(err)
+				progress = "still waiting: " + errs.OneLine(err)
 			} else if err := cmp.Or(context.Cause(ctx), err); err != nil {
 				return errs.Advise(err, "queued keys still run, unless you use coordd job cancel")
 			} else if progress == "" {

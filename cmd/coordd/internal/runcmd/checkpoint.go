@@ -157,7 +157,7 @@ func (j *job) saveWhileHeld(lease *client.Lease, s *saver) error {
 	const warning = "saving the final state first; repeat the signal to give up and pause the job"
 	return j.untilRepeatedSignal(lease.Context(), warning, func(ctx context.Context) error {
 		return reportIfSlow(ctx, s.saveFinal, func(err error) {
-			j.warnf("%s", cli.OneLine(errs.Advise(j.notSaved(err), "keeping the lease and retrying")))
+			j.warnf("%s", errs.OneLine(errs.Advise(j.notSaved(err), "keeping the lease and retrying")))
 		})
 	})
 }
@@ -177,7 +177,7 @@ func (j *job) withSaveError(err, saveErr error) error {
 	case saveErr == nil:
 		return err
 	case cli.ExitCode(err) != 0:
-		j.warnf("%s", cli.OneLine(saveErr))
+		j.warnf("%s", errs.OneLine(saveErr))
 		return err
 	}
 	err = cli.Exit(cli.ExitUnsaved, saveErr)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/crontab"
+	"github.com/coordd/coordd/internal/errs"
 )
 
 // cronFile makes schedulers from the crontab in --file.
@@ -80,7 +81,7 @@ func (f *cronFile) load(stderr io.Writer) (all []*cronJob, _ error) {
 		fmt.Fprintln(stderr, "coordd:", warning)
 	}
 	for _, problem := range problems {
-		fmt.Fprintln(stderr, "coordd:", cli.OneLine(problem))
+		fmt.Fprintln(stderr, "coordd:", errs.OneLine(problem))
 	}
 	if len(problems) > 0 {
 		return nil, cli.Usagef("%s is not valid", f.path)

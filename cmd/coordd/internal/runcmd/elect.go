@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/errs"
 )
 
 // Limits of the delay between two terms.
@@ -48,6 +49,6 @@ func (j *job) logTermEnd(t term, wait time.Duration) {
 	case e == nil:
 		j.infof("run %s: command exited with code 0; campaigning again in %v", j.name, wait)
 	case e.Err != nil:
-		j.warnf("%s; campaigning again in %v", cli.OneLine(e.Err), wait)
+		j.warnf("%s; campaigning again in %v", errs.OneLine(e.Err), wait)
 	}
 }

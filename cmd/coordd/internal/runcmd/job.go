@@ -22,6 +22,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/crontab"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/scheduler"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -193,7 +194,7 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 		if t.outcome != notStarted || t.last || j.elect || left <= 0 {
 			return t
 		}
-		j.infof("%s; retrying", cli.OneLine(t.err))
+		j.infof("%s; retrying", errs.OneLine(t.err))
 		if sig := j.idle(j.now().Add(min(pause/2+rand.N(pause/2), left)), nil); sig != 0 {
 			return term{err: j.interruptedBeforeStart(sig), last: true}
 		}
@@ -276,7 +277,7 @@ func (j *job) failedToExecute(c *client.Client, lease *client.Lease, cause error
 		return term{err: err, last: j.stopping}
 	}
 
-	_ = j.recordResult(c, lease, j.failure(cli.ExitCode(err), cli.OneLine(err))) // or it counts as interrupted
+	_ = j.recordResult(c, lease, j.failure(cli.ExitCode(err), errs.OneLine(err))) // or it counts as interrupted
 	return term{outcome: failed, err: err, last: true}
 }
 
@@ -397,7 +398,7 @@ func (j *job) reportOverdue(c *client.Client, lease *client.Lease) bool {
 		return false
 	}
 	j.infof("run %s: the command gets SIGTERM in %v unless the lease is renewed: %s", j.name,
-		left.Round(100*time.Millisecond), cli.OneLine(cmp.Or(j.renewErr(c, lease), errors.New("no response"))))
+		left.Round(100*time.Millisecond), errs.OneLine(cmp.Or(j.renewErr(c, lease), errors.New("no response"))))
 	return true
 }
 
@@ -426,7 +427,7 @@ func (j *job) holdUntil(lease *client.Lease, until clock.Instant) {
 		j.stopOn(j.idle(until, lease.Done()))
 		lost := lease.Err()
 		if lost != nil {
-			j.warnf("run %s: lease lost before --at-least %v elapsed: %s", j.name, j.atLeast, cli.OneLine(lost))
+			j.warnf("run %s: lease lost before --at-least %v elapsed: %s", j.name, j.atLeast, errs.OneLine(lost))
 		}
 		if !j.stopping || lost != nil {
 			return

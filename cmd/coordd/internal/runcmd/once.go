@@ -265,7 +265,7 @@ func (j *job) recordResult(c *client.Client, lease *client.Lease, result runs.Re
 			_, err := c.FinishRun(ctx, lease, j.attempt, result)
 			return err
 		}, func(err error) {
-			j.warnf("run %s: %s; keeping the lease and retrying until it is recorded", j.name, cli.OneLine(err))
+			j.warnf("run %s: %s; keeping the lease and retrying until it is recorded", j.name, errs.OneLine(err))
 		})
 	})
 	if err != nil {

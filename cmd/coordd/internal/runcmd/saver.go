@@ -150,7 +150,7 @@ func (s *saver) open(
 	if saved.View().Winner == nil {
 		found = "found no saved state, so %s starts empty"
 	}
-	s.job.warnf("run %s: "+found+": %s", s.job.name, f.path, cli.OneLine(err))
+	s.job.warnf("run %s: "+found+": %s", s.job.name, f.path, errs.OneLine(err))
 	return saved, nil
 }
 
@@ -281,7 +281,7 @@ func (s *saver) report(err error) saveProblem {
 	}
 	if s.reported != problem {
 		s.reported = problem
-		s.job.warnf("run %s: %s is not saved: %s", s.job.name, s.job.dir.path, cli.OneLine(err))
+		s.job.warnf("run %s: %s is not saved: %s", s.job.name, s.job.dir.path, errs.OneLine(err))
 	}
 	return problem
 }

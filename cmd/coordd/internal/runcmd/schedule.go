@@ -10,6 +10,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -139,7 +140,7 @@ func (j *job) warnIfScheduled(ctx context.Context) (stop func()) {
 // callBeforeStart makes a call that retries until ctx ends. It reports delays, and ends at a signal.
 func (j *job) callBeforeStart(ctx context.Context, call func(context.Context) error) error {
 	sig, err := j.interruptible(ctx, func(ctx context.Context) error {
-		return reportIfSlow(ctx, call, func(err error) { j.infof("run %s: %s; retrying", j.name, cli.OneLine(err)) })
+		return reportIfSlow(ctx, call, func(err error) { j.infof("run %s: %s; retrying", j.name, errs.OneLine(err)) })
 	})
 	switch {
 	case sig != 0:

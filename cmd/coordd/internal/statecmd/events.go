@@ -12,6 +12,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -90,7 +91,7 @@ func (e *eventPrinter) history(ctx context.Context) error {
 	}
 	changes, err := e.changes(ctx)
 	if err != nil {
-		fmt.Fprintf(e.stderr, "coordd: skipping lease changes: %s\n", cli.OneLine(err))
+		fmt.Fprintf(e.stderr, "coordd: skipping lease changes: %s\n", errs.OneLine(err))
 	}
 	for _, v := range insertChanges(mergeByTime(sortCausally(journal), conflicts), changes) {
 		if err := e.emit(v); err != nil {
