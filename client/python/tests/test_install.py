@@ -14,7 +14,7 @@ def test_installs_offline(tmp_path: Path) -> None:
     subprocess.run([*pip, "--target", target, source], check=True)
     assert (target / "coordd" / "py.typed").exists()
     # -S leaves only the standard library.
-    subprocess.run([sys.executable, "-ESc", "import coordd"], cwd=target, check=True)
+    subprocess.run([sys.executable, "-ESc", "import coordd.guard"], cwd=target, check=True)
 
 
 def test_imports_have_no_cycle() -> None:

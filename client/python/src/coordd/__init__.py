@@ -7,6 +7,7 @@ That handles the time that is due, and returns. It does not wait for the next on
 Durations are in seconds. Warnings go to the logger "coordd".
 """
 
+from . import guard as guard
 from ._checkpoint import Checkpoint, Version
 from ._client import Client
 from ._errors import AccessDenied, Error, Held, Interrupted, LeaseLost, Paused, RetryRefused, StateLost, Unavailable

@@ -28,9 +28,10 @@ import (
 )
 
 const (
-	billingScript = "../../../../examples/python-billing/billing.py"
-	cosmosScript  = "../../../../examples/python-billing/billing_cosmos.py"
-	billingPrice  = 10
+	billingScript  = "../../../../examples/python-billing/billing.py"
+	cosmosScript   = "../../../../examples/python-billing/billing_cosmos.py"
+	postgresScript = "../../../../examples/python-billing/billing_postgres.py"
+	billingPrice   = 10
 
 	victimTTL   = 4 * time.Second  // the test waits for these leases to expire
 	survivorTTL = 15 * time.Second // outlasts a takeover on a loaded machine
@@ -93,8 +94,13 @@ func (j *billingJob) start(addrs []string, date string, ttl time.Duration, at bl
 	w := &billingWorker{date: date, blocked: make(chan struct{}), unblock: sync.OnceFunc(func() { close(gate) })}
 	var charges atomic.Int64
 	proxy := httptest.NewServer(http.HandlerFunc(func(out http.ResponseWriter, r *http.Request) {
-		w.requests.Add(1)
-		isCharge := r.Method != http.MethodGet && !strings.HasSuffix(r.Header.Get("X-Amz-Target"), ".UpdateItem")
+		readsAccount := r.Method == http.MethodGet && r.URL.Path == "/" // as every new Cosmos DB client does
+		if !readsAccount {
+			w.requests.Add(1)
+		}
+
+		operation := r.Header.Get("X-Amz-Target") // empty for Cosmos DB
+		isCharge := operation == "" && r.Method != http.MethodGet || strings.HasSuffix(operation, ".TransactWriteItems")
 		second := isCharge && charges.Add(1) == 2
 		block := func(here blockPoint) {
 			if second && at == here {
@@ -110,33 +116,44 @@ func (j *billingJob) start(addrs []string, date string, ttl time.Duration, at bl
 	j.t.Cleanup(proxy.Close)
 	j.t.Cleanup(w.unblock)
 
+	j.run(w, addrs, ttl, "AWS_ENDPOINT_URL="+proxy.URL, "AWS_DEFAULT_REGION=local",
+		"COSMOS_ENDPOINT="+proxy.URL, "COSMOS_KEY="+cosmoslocal.Key)
+	return w
+}
+
+// run starts the process of a worker. env tells it where the store is.
+func (j *billingJob) run(w *billingWorker, addrs []string, ttl time.Duration, env ...string) {
+	j.t.Helper()
 	cmd := exec.Command("../../../../scripts/python", append([]string{"-"}, billingCustomers...)...)
 	source := j.source
-	if date != "" {
-		source = mutate(j.t, source, `schedule="0 2 * * *"`, fmt.Sprintf("key=%q", date))
+	if w.date != "" {
+		source = mutate(j.t, source, `schedule="0 2 * * *"`, fmt.Sprintf("key=%q", w.date))
 	}
 	cmd.Stdin = strings.NewReader(source)
 	cmd.Env = append(environ(j.t), "COORDD_ADDR="+strings.Join(addrs, ","), "COORDD_TTL="+ttl.String(),
-		"COORDD_TIMEOUT="+changeTimeout.String(),
-		"AWS_ENDPOINT_URL="+proxy.URL, "AWS_DEFAULT_REGION=local", "COSMOS_ENDPOINT="+proxy.URL,
-		"COSMOS_KEY="+cosmoslocal.Key, "no_proxy=*")
+		"COORDD_TIMEOUT="+changeTimeout.String(), "no_proxy=*")
+	cmd.Env = append(cmd.Env, env...)
 	w.process = startProcess(j.t, cmd)
 	j.workers = append(j.workers, w)
-	return w
 }
 
 // startBlocked starts a worker and waits until it is blocked in its second charge.
 func (j *billingJob) startBlocked(addrs []string, date string, ttl time.Duration, at blockPoint) *billingWorker {
 	j.t.Helper()
 	w := j.start(addrs, date, ttl, at)
+	w.waitBlocked()
+	return w
+}
+
+func (w *billingWorker) waitBlocked() {
+	w.t.Helper()
 	select {
 	case <-w.blocked:
 	case <-w.ended:
-		j.t.Fatalf("the worker for %s exited before its second charge", date)
+		w.t.Fatalf("the worker for %s exited before its second charge: %s", w.date, w.out.String())
 	case <-time.After(2 * changeTimeout):
-		j.t.Fatalf("the worker for %s did not reach its second charge", date)
+		w.t.Fatalf("the worker for %s did not reach its second charge", w.date)
 	}
-	return w
 }
 
 func (j *billingJob) startNormal(addrs []string, date string) *billingWorker {
@@ -265,8 +282,8 @@ func testPythonWorkerBillsEachDateOnce(t *testing.T) {
 	j.startNormal(west, "2026-12-03").succeeds("attempt 2")
 
 	t.Log("the same without fencing")
-	j.source = mutate(t, source,
-		`"ConditionExpression": "last_fencing_token = :t"`, `"ConditionExpression": "last_fencing_token >= :t"`)
+	j.source = mutate(t, source, "fence.transact(", "fence._writer.check()\n        "+
+		"db.meta.client.transact_write_items(TransactItems=")
 	if j.resumeStale(west, east, "2026-12-05", "2026-12-06", charged) == nil {
 		t.Error("the stale charge was rejected without fencing, so the check proves nothing")
 	}
@@ -330,7 +347,7 @@ func testPythonWorkerBillsEachDateOnce(t *testing.T) {
 	}
 
 	t.Log("a new job runs the latest time of its schedule")
-	j.source = mutate(t, mutate(t, source, `run("billing"`, `run("new"`), "fence:billing", "fence:new")
+	j.source = mutate(t, source, `run("billing"`, `run("new"`)
 	j.startNormal(east, "").succeeds("T02:00:00Z, attempt 1")
 	q.checkAlive()
 }
@@ -370,7 +387,8 @@ func TestPythonWorkerBillsInCosmosDB(t *testing.T) {
 		}
 	}
 
-	j.source = mutate(t, source, `doc["_etag"]`, `"*"`)
+	j.source = mutate(t, source, "def charge(",
+		"container.replace_item = lambda id, body, **_: container.upsert_item(body)\n\ndef charge(")
 	if j.resumeStale(urls, urls, "2026-12-05", "2026-12-06", charged) == nil {
 		t.Error("the stale charge was rejected without If-Match, so the check proves nothing")
 	}
@@ -378,7 +396,7 @@ func TestPythonWorkerBillsInCosmosDB(t *testing.T) {
 
 func TestBillingGuideShowsTheTestedCode(t *testing.T) {
 	guide := readText(t, "../../../../docs/guides/billing.md")
-	sources := readText(t, billingScript) + readText(t, cosmosScript)
+	sources := readText(t, billingScript) + readText(t, cosmosScript) + readText(t, postgresScript)
 	blocks := regexp.MustCompile("(?s)```python\n(.*?)```").FindAllStringSubmatch(guide, -1)
 	if len(blocks) == 0 {
 		t.Error("the guide has no Python code")

@@ -6,6 +6,7 @@
 //   - Reading a missing document returns 500, and one with a nested partition key returns 404.
 //   - ETags are unquoted, If-Match: * fails, and there are no session tokens.
 //   - A document's partition key is not checked against the header.
+//   - The account lists HTTPS endpoints with the server's own port, and the Python SDK follows them.
 //
 // No handler awaits between its read and its write, so each request is atomic.
 "use strict";
@@ -85,6 +86,11 @@ wrap("read-document", (_, account, req, res, params) => {
 	const coll = collectionOf(account, params);
 	const doc = coll.read() && coll.document(params.docId, JSON.parse(partitionOf(req))[0]).read();
 	return doc || reject(res, 404, "NotFound");
+});
+
+wrap("read-meta", async (stock, account, req, res, params) => {
+	const locations = [{ name: "Local", databaseAccountEndpoint: `http://${req.headers.host}/` }];
+	return { ...(await stock(account, req, res, params)), writableLocations: locations, readableLocations: locations };
 });
 
 const operations = {
