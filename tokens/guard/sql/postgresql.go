@@ -31,8 +31,10 @@ const (
 //	sqlguard.Protect(ctx, g, tx.Exec)                           // pgx
 //	sqlguard.Protect(ctx, g, tx.Statement.ConnPool.ExecContext) // GORM
 //
-// If it returns nil, a newer holder's claim waits for the transaction to end, and g's IdleTimeout
-// applies. Otherwise, roll back. The error matches guard.ErrStale if a newer holder has claimed,
+// If it returns nil, a newer holder's claim waits for the transaction, and ends it after 10 s. g's
+// IdleTimeout applies too. Otherwise, roll back.
+//
+// The error matches guard.ErrStale if a newer holder has claimed,
 // guard.ErrFenceLost if the token has not been claimed, guard.ErrBusy if the transaction can be
 // retried, and guard.ErrInvalid if exec is not in a transaction or g has another dialect.
 //

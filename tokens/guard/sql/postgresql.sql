@@ -56,15 +56,38 @@ END $$;
 -- coordd_claim waits for the guarded transactions of former holders, and raises the lease's fence
 -- to the token. It raises CD001 if the fence is higher. Call it in a transaction of its own, before
 -- you read anything. It is safe to repeat.
+--
+-- After 10 s it disconnects the former holders, because no timeout ends a transaction whose client
+-- pauses during a COPY or a pipeline. That needs their role, or the role pg_signal_backend.
 CREATE OR REPLACE FUNCTION coordd_claim(lease text, fencing_token bigint)
-RETURNS void LANGUAGE plpgsql AS $$
+RETURNS void LANGUAGE plpgsql SET lock_timeout = '10s' AS $$
+DECLARE
+  lock_key bigint := hashtextextended('coordd_fence ' || lease, 0);
+  has_waited boolean := false;
 BEGIN
   -- A repeated or stale claim must not hold up the current holder.
-  IF NOT EXISTS (SELECT FROM coordd_fence WHERE scope = lease AND token >= fencing_token) THEN
-    PERFORM pg_advisory_xact_lock(hashtextextended('coordd_fence ' || lease, 0));
-    INSERT INTO coordd_fence AS f (scope, token) VALUES (lease, fencing_token)
-      ON CONFLICT (scope) DO UPDATE SET token = excluded.token WHERE f.token < excluded.token;
-  END IF;
+  WHILE NOT EXISTS (SELECT FROM coordd_fence WHERE scope = lease AND token >= fencing_token) LOOP
+    BEGIN
+      IF has_waited THEN
+        PERFORM pg_terminate_backend(pid) FROM pg_locks
+          WHERE locktype = 'advisory' AND granted AND objsubid = 1
+            AND ((classid::bigint << 32) | objid::bigint) = lock_key
+            AND pid IN (SELECT pid FROM pg_locks WHERE relation = 'coordd_fence'::regclass)
+            AND database = (SELECT oid FROM pg_database WHERE datname = current_database());
+      END IF;
+    EXCEPTION WHEN insufficient_privilege THEN
+      NULL; -- Keep waiting.
+    END;
+
+    BEGIN
+      PERFORM pg_advisory_xact_lock(lock_key);
+      INSERT INTO coordd_fence AS f (scope, token) VALUES (lease, fencing_token)
+        ON CONFLICT (scope) DO UPDATE SET token = excluded.token WHERE f.token < excluded.token;
+      EXIT;
+    EXCEPTION WHEN lock_not_available THEN
+      has_waited := true;
+    END;
+  END LOOP;
 
   PERFORM coordd_guard(lease, fencing_token);
 END $$;

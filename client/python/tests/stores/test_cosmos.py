@@ -12,7 +12,7 @@ from azure.core.pipeline.transport import RequestsTransport
 from azure.cosmos import CosmosClient, PartitionKey
 
 import coordd
-from coordd.guard import ConditionFailed, CosmosGuard, Fence, UnknownOutcome, cosmos
+from coordd.guard import ConditionFailed, CosmosGuard, Fence, UnknownOutcome, _fence, cosmos
 
 URL, KEY = os.environ["COORDD_TEST_STORE"], "a2V5"
 OLD, NEW = Fence("billing", 2**53 - 2), Fence("billing", 2**53 - 1)
@@ -148,7 +148,16 @@ def test_update_is_not_repeated_after_an_unknown_outcome(store: Store, error: ty
     assert store.balance() == 20
 
 
-def test_outage_leaves_the_outcome_unknown(store: Store) -> None:
+def test_write_outlasts_a_short_outage(store: Store) -> None:
+    def refuse(send: Send) -> None:
+        raise ServiceRequestError("connection refused")
+
+    store.guard(OLD, *[refuse] * 10).update("ann", charge)
+    assert store.balance() == 10
+
+
+def test_long_outage_leaves_the_outcome_unknown(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_fence, "RETRY_TIMEOUT", 0.2)
     with pytest.raises(UnknownOutcome):
         store.guard(OLD, *[lose_request] * 100).update("ann", charge)
 

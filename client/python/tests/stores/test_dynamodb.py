@@ -1,5 +1,7 @@
 """TestPythonGuard in tokens/guard/dynamodb runs this file."""
 
+import io
+import json
 import os
 import secrets
 from collections.abc import Callable, Iterator
@@ -7,11 +9,14 @@ from typing import Any
 
 import boto3
 import pytest
+import urllib3
+from botocore.awsrequest import AWSResponse
 from botocore.config import Config
 from botocore.exceptions import ClientError, ReadTimeoutError
+from botocore.httpsession import URLLib3Session
 
 import coordd
-from coordd.guard import ConditionFailed, Fence, UnknownOutcome, dynamodb
+from coordd.guard import ConditionFailed, Fence, UnknownOutcome, _dynamodb, _fence, dynamodb
 
 OLD, NEW = Fence("billing", 2**53 - 2), Fence("billing", 2**53 - 1)
 ANN = {"id": "ann"}
@@ -26,7 +31,7 @@ def connect(make: Any = boto3.resource) -> Any:
         region_name="local",
         aws_access_key_id="local",
         aws_secret_access_key="local",
-        config=Config(retries={"total_max_attempts": 1}),
+        config=Config(retries={"total_max_attempts": 2}),
     )
 
 
@@ -52,17 +57,19 @@ def charge(table: str) -> dict[str, Any]:
     return {"Update": {"TableName": table, "Key": ANN} | update}
 
 
-def intercept(db: Any, times: int, fault: Callable[[Send], None]) -> None:
-    """Pass the next transactions to fault, as functions that send them."""
-    send, left = db.meta.client.transact_write_items, iter(range(times))
+def intercept(db: Any, times: int, fault: Callable[[Send], Any]) -> None:
+    """Pass the next requests for transactions to fault, as functions that send them. It returns the response."""
+    faults = iter([fault] * times)
 
-    def transact(**request: Any) -> None:
-        if next(left, None) is None:
-            send(**request)
-        else:
-            fault(lambda: send(**request))
+    def before_send(request: Any, **_: object) -> Any:
+        return next(faults, lambda send: None)(lambda: URLLib3Session().send(request))
 
-    db.meta.client.transact_write_items = transact
+    db.meta.client.meta.events.register_last("before-send.dynamodb.TransactWriteItems", before_send)
+
+
+def reject(code: str, **fields: object) -> Callable[[Send], Any]:
+    body = json.dumps({"__type": code} | fields).encode()
+    return lambda send: AWSResponse("", 400, {}, urllib3.HTTPResponse(io.BytesIO(body), preload_content=False))
 
 
 def lose_response(send: Send) -> None:
@@ -96,26 +103,45 @@ def test_names_the_operation_whose_condition_failed(db: Any, table: str) -> None
     assert fence.get(table, ANN) is None
 
 
-def test_lost_response_is_applied_once(db: Any, table: str) -> None:
+def test_lost_response_is_applied_once(db: Any, table: str, monkeypatch: pytest.MonkeyPatch) -> None:
     fence = dynamodb(db, table, OLD)
-    intercept(db, 2, lose_response)
+    intercept(db, 3, lose_response)
     fence.transact([charge(table)])
 
+    monkeypatch.setattr(_fence, "RETRY_TIMEOUT", 0.2)
     intercept(db, 100, lose_response)
     with pytest.raises(UnknownOutcome):
         fence.transact([charge(table)])
     assert fence.get(table, ANN) == ANN | {"balance": 20}
 
 
-def test_retries_conflicts(db: Any, table: str) -> None:
-    def conflict(send: Send) -> None:
-        reasons = [{"Code": "TransactionConflict"}, {"Code": "None"}]
-        raise ClientError({"Error": {"Code": "TransactionCanceledException"}, "CancellationReasons": reasons}, "")
+def test_does_not_resend_after_a_long_pause(db: Any, table: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def pause(send: Send) -> None:
+        monkeypatch.setattr(_dynamodb, "now", lambda: float("inf"))
+        lose_response(send)
 
     fence = dynamodb(db, table, OLD)
-    intercept(db, 3, conflict)
+    intercept(db, 1, pause)
+    with pytest.raises(UnknownOutcome):
+        fence.transact([charge(table)])
+
+
+def test_retries_conflicts(db: Any, table: str) -> None:
+    reasons = [{"Code": "TransactionConflict"}, {"Code": "None"}]
+    fence = dynamodb(db, table, OLD)
+    intercept(db, 3, reject("TransactionCanceledException", CancellationReasons=reasons))
+
     fence.transact([charge(table)])
     assert fence.get(table, ANN) == ANN | {"balance": 10}
+
+
+def test_throttling_does_not_hide_the_outcome(db: Any, table: str) -> None:
+    fence = dynamodb(db, table, OLD)
+    dynamodb(db, table, NEW)
+    intercept(db, 3, reject("ThrottlingException"))
+
+    with pytest.raises(coordd.LeaseLost):
+        fence.transact([charge(table)])
 
 
 def test_reports_a_lost_fence(db: Any, table: str) -> None:

@@ -173,9 +173,14 @@ def test_django_guards_every_transaction(admin: Any) -> None:
                 connection.cursor().execute("INSERT INTO charges VALUES (0)")
             charge()
 
+        def charge_after_unwrapped_call() -> None:
+            connection.cursor().callproc("now")
+            charge()
+
         connection.close()
         postgres(admin, NEW)
-        for write in charge, transaction.atomic(charge), transaction.atomic(transaction.atomic(charge)):
+        atomic = transaction.atomic
+        for write in charge, atomic(charge), atomic(atomic(charge)), atomic(charge_after_unwrapped_call):
             with pytest.raises(coordd.LeaseLost):
                 write()
 
@@ -205,3 +210,22 @@ def test_sqlalchemy_guards_every_transaction(admin: Any) -> None:
     assert charges(admin) == 2
     with engine.begin() as connection:  # the original engine has no guard
         connection.execute(sqlalchemy.text(CHARGE))
+
+
+def test_sqlalchemy_commits_again_after_a_lost_connection(admin: Any) -> None:
+    engine = sqlalchemy.create_engine(URL.replace("postgres:", "postgresql+psycopg2:"), future=True)
+
+    with documented("sqlalchemy")(engine, OLD).connect() as connection:
+        admin.execute("SELECT pg_terminate_backend(%s, 9000)", [connection.connection.get_backend_pid()])
+
+        committed = 0
+        for _ in range(5):
+            try:
+                connection.execute(sqlalchemy.text(CHARGE))
+                connection.commit()
+                committed += 1
+            except Exception:
+                with contextlib.suppress(Exception):
+                    connection.rollback()
+
+    assert charges(admin) == committed == 4

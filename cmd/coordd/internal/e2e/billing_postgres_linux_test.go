@@ -83,9 +83,7 @@ func TestPythonWorkerBillsInPostgreSQL(t *testing.T) {
 		readText(t, "../../../../examples/python-billing/schema.sql"))
 	noError(t, err)
 
-	// The successor of a worker that is paused in a transaction waits for this timeout.
-	source := mutate(t, readText(t, postgresScript), "run.lease)", "run.lease, idle_timeout=8)")
-	j := &billingJob{t: t, source: source, store: store}
+	j := &billingJob{t: t, source: readText(t, postgresScript), store: store}
 
 	pauses := []struct{ date, blockAt, wantError string }{
 		{"2026-12-01", "coordd_guard", "LeaseLost: the store rejected stale token"},

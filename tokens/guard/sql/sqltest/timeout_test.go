@@ -209,3 +209,36 @@ func TestDeadHoldersStatementDoesNotBlockSuccessor(t *testing.T) {
 		must(t, b.guard(t).WithinTx(ctx, nil, add))
 	})
 }
+
+// No timeout of the server applies while it waits for the rest of a COPY.
+func TestHolderPausedInCopyDoesNotBlockSuccessor(t *testing.T) {
+	forEachPostgres(t, func(t *testing.T, b *fixture) {
+		g, ctx := b.guard(t), b.withToken(t.Context(), base+1)
+		must(t, g.Claim(ctx))
+
+		// This transaction uses the same table for another lease, and must survive.
+		other := sqlguard.New(b.db, b.dialect, b.scope+"-other")
+		otherCtx := guard.With(ctx, guard.Fence{Scope: other.Scope(), Token: base})
+		must(t, other.Claim(otherCtx))
+		bystander, err := b.db.BeginTx(ctx, nil)
+		must(t, err)
+		must(t, sqlguard.Protect(otherCtx, other, bystander.ExecContext))
+
+		conn, err := pgx.Connect(ctx, b.source)
+		must(t, err)
+		tx, err := conn.Begin(ctx)
+		must(t, err)
+		must(t, sqlguard.Protect(ctx, g, tx.Exec))
+
+		socket, err := conn.PgConn().Hijack()
+		must(t, err)
+		defer socket.Conn.Close()
+		socket.Frontend.Send(&pgproto3.Query{String: "COPY entry FROM STDIN"})
+		must(t, socket.Frontend.Flush())
+
+		ctx, cancel := context.WithTimeout(b.withToken(ctx, base+2), testTimeout)
+		defer cancel()
+		must(t, b.guard(t).WithinTx(ctx, nil, add))
+		must(t, bystander.Commit())
+	})
+}

@@ -12,7 +12,7 @@ from .._errors import Error
 from .._lease import Lease
 from .._request import Json
 from ._errors import ConditionFailed, condition_failed, unknown_outcome
-from ._fence import DELETED, GUARD_FIELDS, MAX_SENDS, SCOPE, TOKEN, WRITE, Fence, Writer, attempts, busy, without
+from ._fence import DELETED, GUARD_FIELDS, SCOPE, TOKEN, WRITE, Fence, Writer, attempts, busy, without
 
 MAX_OPERATIONS = 99  # the service's limit, less the patch of the fence
 FENCE_PREFIX = "fence-"
@@ -326,8 +326,7 @@ def write(description: str, send: Callable[..., None], was_applied: Callable[[],
             failure = err
 
         is_lost = status(failure) is None and requests.unanswered > unanswered_before
-        can_retry = is_lost or status(failure) in TRANSIENT
-        if not can_retry or requests.unanswered >= MAX_SENDS:
+        if not is_lost and status(failure) not in TRANSIENT:
             break
 
     if not requests.unanswered:

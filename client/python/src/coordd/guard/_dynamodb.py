@@ -2,14 +2,17 @@
 
 import secrets
 from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 from .._lease import Lease
 from .._request import Json
+from .._threads import now
 from ._errors import condition_failed, unknown_outcome
-from ._fence import DELETED, GUARD_FIELDS, MAX_SENDS, SCOPE, TOKEN, WRITE, Fence, Writer, attempts, busy, without
+from ._fence import DELETED, GUARD_FIELDS, SCOPE, TOKEN, WRITE, Fence, Writer, attempts, busy, without
 
 MAX_OPERATIONS = 99  # DynamoDB's limit, less the check of the fence
+RESEND_TIMEOUT = 9 * 60  # seconds; DynamoDB recognizes a repeated transaction for 10 minutes
 
 # Error codes and cancellation reasons after which the same request can succeed.
 TRANSIENT = {
@@ -51,6 +54,10 @@ class DynamoDBGuard:
         if not isinstance(self._client, BaseClient) or hasattr(self._client, "__aenter__"):
             raise TypeError(f"db must be a DynamoDB client or resource of boto3, not {type(db).__name__}")
 
+        # The hooks do nothing in the caller's own calls.
+        for event, hook in ("before-send", before_send), ("response-received", after_response):
+            self._client.meta.events.register(f"{event}.dynamodb.TransactWriteItems", hook, f"coordd-{event}")
+
         self._table = table
         self._key = key
         self._writer = writer
@@ -81,8 +88,9 @@ class DynamoDBGuard:
     def transact(self, operations: Sequence[Mapping[str, Any]]) -> None:
         """Apply 1 to 99 operations atomically. They have the form of TransactItems in transact_write_items.
 
-        It retries conflicts, throttling and lost responses, and DynamoDB applies the transaction at
-        most once. Raises LeaseLost, ConditionFailed, UnknownOutcome, and boto3's errors.
+        It retries conflicts, throttling and lost responses. DynamoDB applies the transaction at most
+        once, unless a copy is delayed for 10 minutes on its way. Raises LeaseLost, ConditionFailed,
+        UnknownOutcome, and boto3's errors.
         """
         if not 1 <= len(operations) <= MAX_OPERATIONS:
             raise ValueError(f"got {len(operations)} operations: want 1 to {MAX_OPERATIONS}")
@@ -94,24 +102,13 @@ class DynamoDBGuard:
             "ExpressionAttributeValues": {":token": self._encode(self._writer.token)},
         }
         items = [{"ConditionCheck": fence_check}, *operations]
-        request_token = secrets.token_hex(16)
 
-        lost = 0  # calls that may have been applied
-        for _ in attempts():
-            try:
-                self._client.transact_write_items(TransactItems=items, ClientRequestToken=request_token)
-                return
-            except Exception as err:
-                failure = err
+        transaction = Transaction(self._client, items)
+        failure = transaction.send()
+        if failure is None:
+            return
 
-            if may_be_applied(failure):
-                lost += 1
-
-            can_retry = is_transient(failure) or not is_rejection(failure)
-            if not can_retry or lost == MAX_SENDS:
-                break
-
-        if lost:
+        if transaction.unanswered:
             raise unknown_outcome("the transaction") from failure
 
         reasons = cancellation_reasons(failure)
@@ -203,6 +200,65 @@ class DynamoDBGuard:
         return TypeDeserializer().deserialize(value)
 
 
+class Transaction:
+    """Sends one transaction until it has an outcome. It observes each request, also those that the SDK repeats."""
+
+    def __init__(self, client: Any, items: list[Any]) -> None:
+        self.unanswered = 0  # requests that may take effect
+        self._client = client
+        self._items = items
+        self._deadline = now() + RESEND_TIMEOUT
+
+    def send(self) -> Exception | None:
+        """Return the last error, or None if the transaction was applied."""
+        request_token = secrets.token_hex(16)
+
+        for _ in attempts():
+            unanswered_before = self.unanswered
+            observing = current_transaction.set(self)
+            try:
+                self._client.transact_write_items(TransactItems=self._items, ClientRequestToken=request_token)
+                return None
+            except Exception as err:
+                failure = err
+            finally:
+                current_transaction.reset(observing)
+
+            is_lost = self.unanswered > unanswered_before and not is_rejection(response_of(failure))
+            if not is_lost and not is_transient(failure):
+                break
+
+        return failure
+
+    def before_send(self) -> None:
+        if self.unanswered and now() > self._deadline:  # the process was paused
+            raise ResendTimeout("DynamoDB might apply another copy of the transaction again")
+
+    def after_response(self, response: Json | None, error: Exception | None) -> None:
+        from botocore import exceptions
+
+        unsent = exceptions.EndpointConnectionError, exceptions.ConnectTimeoutError, exceptions.ProxyConnectionError
+        if not isinstance(error, (*unsent, ResendTimeout)) and not is_rejection(response or {}):
+            self.unanswered += 1
+
+
+class ResendTimeout(Exception):
+    """It is too late to repeat a transaction that may have been applied."""
+
+
+current_transaction: ContextVar[Transaction | None] = ContextVar("current_transaction", default=None)
+
+
+def before_send(**_: object) -> None:
+    if transaction := current_transaction.get():
+        transaction.before_send()
+
+
+def after_response(parsed_response: Json | None, exception: Exception | None, **_: object) -> None:
+    if transaction := current_transaction.get():
+        transaction.after_response(parsed_response, exception)
+
+
 def response_of(err: Exception) -> Json:
     """Return the response in one of botocore's errors, which is empty if there was none."""
     response = getattr(err, "response", None)
@@ -225,17 +281,6 @@ def is_transient(err: Exception) -> bool:
     return error_code(err) in TRANSIENT
 
 
-def is_rejection(err: Exception) -> bool:
-    """Report whether the SDK or DynamoDB refused the last request of a call."""
-    from botocore import exceptions
-
-    if isinstance(err, (exceptions.ConnectionError, exceptions.HTTPClientError, exceptions.ChecksumError)):
-        return False
-
-    return bool(response_of(err).get("ResponseMetadata", {}).get("HTTPStatusCode", 0) < 500)
-
-
-def may_be_applied(err: Exception) -> bool:
-    """Report whether any request of a call may take effect. The SDK does not say why it has retried."""
-    was_retried = response_of(err).get("ResponseMetadata", {}).get("RetryAttempts", 0) > 0
-    return was_retried or not is_rejection(err) or error_code(err) == "TransactionInProgressException"
+def is_rejection(response: Json) -> bool:
+    """Report whether a response shows that its request had no effect."""
+    return bool(400 <= response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0) < 500)

@@ -11,6 +11,7 @@ from typing import Any
 
 from .._errors import Error, LeaseLost
 from .._lease import Lease
+from .._threads import now
 
 MAX_TOKEN = 2**53 - 1
 
@@ -20,9 +21,8 @@ WRITE = "last_fencing_write"
 DELETED = "last_fencing_deleted"
 GUARD_FIELDS = TOKEN, SCOPE, WRITE, DELETED
 
-MAX_CONFLICTS = 100  # attempts of a write that conflicts with others, or is throttled
-MAX_SENDS = 6  # attempts of a write that gets no response
-MAX_DELAY = 0.5  # seconds between two attempts
+RETRY_TIMEOUT = 30.0  # seconds for which conflicts, throttling and lost responses are retried
+MIN_DELAY, MAX_DELAY = 0.004, 0.5  # seconds between two attempts
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class Writer:
 
         is_number = type(token) in (int, float, Decimal)
         if not is_number or not 1 <= token <= MAX_TOKEN or token % 1:
-            raise Error(f"{key!r} has the invalid {TOKEN} {token!r:.40}: repair it as the guard reference says")
+            raise Error(f"{key!r} has the invalid {TOKEN} {token!r:.40}: repair it as in docs/reference/guards.md")
 
         if token > self.token:
             raise self.stale(token)
@@ -88,7 +88,7 @@ class Writer:
     def fence_lost(self) -> Error:
         return Error(
             f"the store has lost the claim of token {self.token} of lease {self.name!r}: "
-            "stop the workers, and repair the fence as the guard reference says"
+            "stop the workers, and repair the fence as in docs/reference/guards.md"
         )
 
 
@@ -107,16 +107,19 @@ def fence_from_environment() -> Fence:
 
 
 def attempts() -> Iterator[None]:
-    """Yield up to MAX_CONFLICTS times, with exponential backoff and jitter in between."""
+    """Yield for a first attempt, and then for RETRY_TIMEOUT, with exponential backoff and jitter."""
     yield
 
-    for n in range(1, MAX_CONFLICTS):
-        time.sleep(random.uniform(0, min(MAX_DELAY, 0.002 * 2**n)))
+    deadline = now() + RETRY_TIMEOUT
+    delay = MIN_DELAY
+    while now() < deadline:
+        time.sleep(random.uniform(0, delay))
+        delay = min(2 * delay, MAX_DELAY)
         yield
 
 
 def busy(action: str) -> Error:
-    return Error(f"cannot {action} in {MAX_CONFLICTS} attempts, because the store is busy: use less concurrency")
+    return Error(f"cannot {action} within {RETRY_TIMEOUT:g} s, because the store is busy: use less concurrency")
 
 
 def without(item: Mapping[str, Any], *fields: str) -> dict[str, Any]:

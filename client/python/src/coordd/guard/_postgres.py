@@ -20,6 +20,7 @@ CONFLICTS = "40001", "40P01", "55P03"
 # libpq's transaction statuses.
 IDLE = 0
 IN_TRANSACTION = 2
+FAILED = 3
 
 MARKER = "coordd.guarded"  # a setting that lasts as long as the guarded transaction
 
@@ -109,9 +110,12 @@ class PostgresGuard:
     def protect(self, connection: Any = None) -> None:
         """Guard the transaction that the caller has begun. Call it first in every transaction.
 
-        Raises LeaseLost for a stale token, and the transaction then cannot commit.
+        Raises LeaseLost for a stale token, and the transaction then cannot commit. It is safe to
+        call before every statement, and does nothing in a transaction that has failed.
         """
         connection = driver_connection(self._connection if connection is None else connection)
+        if connection.info.transaction_status == FAILED:  # let the caller roll back to a savepoint
+            return
 
         with connection.cursor() as cursor:
             self._protect(cursor)
