@@ -76,7 +76,7 @@ BEGIN
             AND database = (SELECT oid FROM pg_database WHERE datname = current_database());
       END IF;
     EXCEPTION WHEN insufficient_privilege THEN
-      NULL; -- Keep waiting.
+      RAISE WARNING 'cannot disconnect a former holder of lease "%": grant pg_signal_backend to %', lease, current_user;
     END;
 
     BEGIN

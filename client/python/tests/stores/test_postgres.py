@@ -172,6 +172,8 @@ def test_django_guards_every_transaction(admin: Any) -> None:
             with pytest.raises(IntegrityError), transaction.atomic():
                 connection.cursor().execute("INSERT INTO charges VALUES (0)")
             charge()
+            with pytest.raises(Exception, match="adapt"):  # an error that leaves the transaction intact
+                connection.cursor().execute("SELECT %s", [object()])
 
         def charge_after_unwrapped_call() -> None:
             connection.cursor().callproc("now")
