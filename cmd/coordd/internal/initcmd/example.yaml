@@ -10,7 +10,7 @@ stores: # at three providers, so that any one can fail
   - postgres://coordd@db.example.com/coordd?password_file=postgres.password&site=gcp
 
 clients: # with the names of the jobs and leases that they may use
-  - {name: billing, names: ["billing/*"]}
+  - {name: billing, names: [billing, "billing/*"]}
   - {name: ops, names: ["*"], verbs: [admin]}
 
 serve: # flags of coordd serve, for every member
