@@ -203,7 +203,7 @@ func (lc *linkChecker) dial(e directory.Peer, respondBy time.Time) (timely bool,
 		deadline = time.Now().Add(max(least, time.Until(respondBy)))
 		ctx, cancel := context.WithDeadline(lc.ctx, deadline)
 		defer cancel()
-		err = mux.Ping(ctx, conn, e.Address, lc.local.clientTLS())
+		err = mux.Ping(ctx, conn, e.Address, lc.cfg.TLS.ClientConfig())
 	}
 	return err == nil || time.Since(deadline) <= timeout/4 && lc.ctx.Err() == nil, err
 }

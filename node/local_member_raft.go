@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"net"
@@ -72,18 +71,7 @@ func (lm *localMember) dialRaft(from, id string, timeout time.Duration) (net.Con
 	defer cancel()
 	self := lm.identity()
 	hello := mux.Hello{Cluster: self.Cluster, Group: self.Group, To: id, From: from}
-	return mux.DialRaft(ctx, lm.cfg.Network.Dial, e.Address, lm.clientTLS(), hello)
-}
-
-// clientTLS returns nil if the node uses plaintext.
-func (lm *localMember) clientTLS() *tls.Config {
-	switch {
-	case lm.cfg.TLS == nil:
-		return nil
-	case lm.cfg.TLS.Client == nil:
-		return &tls.Config{MinVersion: tls.VersionTLS13} // fail the handshake rather than use plaintext
-	}
-	return lm.cfg.TLS.Client
+	return mux.DialRaft(ctx, lm.cfg.Network.Dial, e.Address, lm.cfg.TLS.ClientConfig(), hello)
 }
 
 // acceptRaft rejects connections meant for another server. Raft's own messages name no recipient.

@@ -105,7 +105,7 @@ func newLink(
 		if latest := ticket.Load(); latest != nil {
 			ctx = admission.WithTicket(ctx, *latest)
 		}
-		conn, err := mux.Dial(ctx, connect, dialAddr(addr), t.client(), mux.ProtoGRPC)
+		conn, err := mux.Dial(ctx, connect, dialAddr(addr), t.ClientConfig(), mux.ProtoGRPC)
 		if err != nil {
 			if l.lastErr.Store(&err); l.onRefused != nil && l.refused() {
 				l.onRefused()

@@ -11,8 +11,10 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"github.com/coordd/coordd/internal/certexpiry"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/leases"
@@ -29,6 +31,11 @@ type TLS struct {
 	Token func() (string, error)
 
 	pair *keyPair // set by LoadTLS
+
+	// roots returns what the CA file holds now, and firstRoots is what it held at first. A config follows
+	// the file unless the caller has given it another pool.
+	roots      func() *x509.CertPool
+	firstRoots *x509.CertPool
 }
 
 // CheckMember returns an error if other members would reject the certificate from LoadTLS for a
@@ -77,7 +84,8 @@ func checkMember(leaf *x509.Certificate, host string) error {
 type CertificateStatus struct {
 	Leaf      *x509.Certificate // the certificate in use
 	NotAfter  time.Time         // the earliest in the chain of the certificate in use, including the trusted CA
-	Expiring  bool              // less than a week remains, and less than a quarter of that certificate's lifetime
+	Expiring  bool              // less than 30 days remain, and less than a quarter of that certificate's lifetime
+	First     *x509.Certificate // the certificate that expires at NotAfter: Leaf, or one of its CAs
 	Err       error             // why that chain is invalid, or nil
 	ReloadErr error             // why its files could not replace it, or nil
 }
@@ -92,9 +100,10 @@ func (t *TLS) Status() CertificateStatus {
 	t.pair.mu.Lock()
 	defer t.pair.mu.Unlock()
 	first := t.pair.expiring
-	// Short-lived certificates are usually renewed when a third of their lifetime remains.
-	expiring := time.Until(first.NotAfter) < min(7*24*time.Hour, first.NotAfter.Sub(first.NotBefore)/4)
-	status := CertificateStatus{t.pair.loaded.Leaf, first.NotAfter, expiring, err, t.pair.readErr}
+	status := CertificateStatus{
+		Leaf: t.pair.loaded.Leaf, First: first, NotAfter: first.NotAfter,
+		Expiring: time.Now().After(certexpiry.WarnAt(first)), Err: err, ReloadErr: t.pair.readErr,
+	}
 	if t.pair.hung {
 		status.ReloadErr = fmt.Errorf("certificate file %s: its file system does not respond", t.pair.certFile)
 	}
@@ -109,54 +118,114 @@ func (t *TLS) commonName() string {
 	return ""
 }
 
-// client returns nil only for plaintext. A missing Client config makes handshakes fail.
-func (t *TLS) client() *tls.Config {
-	if t == nil {
+// ClientConfig returns Client with the CAs that the CA file holds now. Call it for each connection, and do not
+// modify the result. It returns nil only if t is nil. A missing Client makes handshakes fail.
+func (t *TLS) ClientConfig() *tls.Config {
+	switch {
+	case t == nil:
 		return nil
+	case t.Client == nil:
+		return &tls.Config{MinVersion: tls.VersionTLS13}
+	case t.roots == nil || t.Client.RootCAs != t.firstRoots:
+		return t.Client
 	}
-	return cmp.Or(t.Client, new(tls.Config))
+
+	config := t.Client.Clone()
+	config.RootCAs = t.roots()
+	return config
+}
+
+// serverConfig is the GetConfigForClient of Server. It returns nil while the CA file is unchanged.
+func (t *TLS) serverConfig(*tls.ClientHelloInfo) (*tls.Config, error) {
+	roots := t.roots()
+	if roots == t.firstRoots || t.Server.ClientCAs != t.firstRoots {
+		return nil, nil
+	}
+
+	config := t.Server.Clone()
+	config.ClientCAs = roots
+	return config, nil
 }
 
 // LoadTokenTLS is LoadTLS for a client that has an OIDC token instead of a certificate. It reads the
-// token again when its file changes, so rotation needs no restart. While the file is missing or
-// empty, it keeps the previous token.
+// token and the CAs again when their files change, so rotation needs no restart. While a file is
+// missing or empty, it keeps the previous content.
 func LoadTokenTLS(tokenFile, caFile string) (*TLS, error) {
-	pool, err := readCA(caFile)
-	if err != nil {
+	ca := &rotatingCA{file: caFile}
+	if err := ca.load(); err != nil {
 		return nil, err
 	}
+	pool := ca.pool.Load()
+
 	file := &rotatingToken{file: tokenFile}
 	if err := file.load(); err != nil {
 		return nil, err
 	}
-	return &TLS{Client: &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: pool}, Token: file.current}, nil
+
+	return &TLS{
+		Client: &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: pool}, Token: file.current,
+		roots: ca.current, firstRoots: pool,
+	}, nil
+}
+
+// rotatingCA is the CA file of a client without a certificate. It is safe for concurrent use.
+type rotatingCA struct {
+	file     string
+	reloader reloader
+	read     os.FileInfo // the file at the last successful load; only load uses it
+	pool     atomic.Pointer[x509.CertPool]
+}
+
+// current returns the file's CAs, or the last usable ones.
+func (r *rotatingCA) current() *x509.CertPool {
+	r.reloader.run(func() { _ = r.load() })
+	return r.pool.Load()
+}
+
+// load reads the file if it has changed. It is not safe for concurrent use with itself.
+func (r *rotatingCA) load() error {
+	info := stat(r.file)
+	if r.read != nil && unchanged(r.read, info) {
+		return nil
+	}
+
+	pool, err := readCA(r.file)
+	if err != nil {
+		return err
+	}
+
+	r.read = info
+	r.pool.Store(pool)
+	return nil
 }
 
 // ErrTLS matches the error of a handshake that failed because of the TLS settings or a certificate.
 var ErrTLS = mux.ErrTLS
 
-// LoadTLS reads a certificate, its key and the CA certificates from PEM files. It reloads the
-// certificate and key when their files change, so rotation needs no restart. If the new files are
-// unusable, expired or not valid yet, it keeps the old pair until that expires. The CA file is read only once.
+// LoadTLS reads a certificate, its key and the CA certificates from PEM files. It reloads them when
+// the files change, so rotation needs no restart. If the new files are unusable, expired or not valid
+// yet, it keeps the old ones until they expire. To dial with the current CAs yourself, use ClientConfig.
 func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 	for _, f := range []struct{ what, path string }{{"certificate", certFile}, {"key", keyFile}, {"CA", caFile}} {
 		if f.path == "" {
 			return nil, fmt.Errorf("no %s file: TLS needs a certificate, a key and a CA certificate", f.what)
 		}
 	}
-	pool, err := readCA(caFile)
-	if err != nil {
+	pair := &keyPair{certFile: certFile, keyFile: keyFile, ca: rotatingCA{file: caFile}}
+	if err := pair.ca.load(); err != nil {
 		return nil, err
 	}
-	pair := &keyPair{certFile: certFile, keyFile: keyFile, roots: pool}
+	pool := pair.ca.pool.Load()
+
 	if pair.reload(); pair.loaded == nil {
 		return nil, pair.readErr
 	}
 	if _, err := pair.current(); err != nil {
 		return nil, err
 	}
-	return &TLS{
-		pair: pair,
+
+	t := &TLS{
+		pair: pair, roots: pair.currentRoots, firstRoots: pool,
 		Server: &tls.Config{
 			MinVersion: tls.VersionTLS13,
 			ClientAuth: tls.RequireAndVerifyClientCert,
@@ -177,7 +246,10 @@ func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 				return cert, nil
 			},
 		},
-	}, nil
+	}
+	t.Server.GetConfigForClient = t.serverConfig
+
+	return t, nil
 }
 
 func readCA(file string) (*x509.CertPool, error) {
@@ -229,17 +301,18 @@ func checkValidity(cert *x509.Certificate) error {
 // hungAfter is how long a check of the files may take before the status reports it.
 const hungAfter = 5 * time.Second
 
-// keyPair is a certificate and key that are reloaded when their files change.
+// keyPair is a certificate, its key and the trusted CAs, which are reloaded when their files change.
 type keyPair struct {
 	certFile, keyFile string
-	roots             *x509.CertPool
+	ca                rotatingCA // only reload uses it
 
 	reloader reloader
-	read     [2]os.FileInfo // the files at the last load attempt, or nil if missing; only reload uses it
+	read     [3]os.FileInfo // the files at the last load attempt, or nil if missing; only reload uses it
 	retryAt  time.Time      // when to try the same files again, or zero; only reload uses it
 
 	mu       sync.Mutex // guards the fields below
 	loaded   *tls.Certificate
+	roots    *x509.CertPool    // those of ca, once they are accepted together with loaded
 	expiring *x509.Certificate // the first in the chain of loaded to expire
 	readErr  error             // the result of the last load attempt
 	hung     bool              // the files have not responded for hungAfter
@@ -264,10 +337,19 @@ func (k *keyPair) current() (*tls.Certificate, error) {
 	return k.loaded, nil
 }
 
+// currentRoots returns the CAs that belong to the certificate from current.
+func (k *keyPair) currentRoots() *x509.CertPool {
+	k.reloader.run(k.reload)
+
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.roots
+}
+
 // reload reads the files if they have changed. It is not safe for concurrent use with itself.
 func (k *keyPair) reload() {
-	now := [2]os.FileInfo{stat(k.certFile), stat(k.keyFile)}
-	if k.loaded != nil && unchanged(k.read[0], now[0]) && unchanged(k.read[1], now[1]) &&
+	now := [3]os.FileInfo{stat(k.certFile), stat(k.keyFile), stat(k.ca.file)}
+	if k.loaded != nil && slices.EqualFunc(k.read[:], now[:], unchanged) &&
 		(k.retryAt.IsZero() || time.Now().Before(k.retryAt)) {
 		return
 	}
@@ -276,17 +358,23 @@ func (k *keyPair) reload() {
 	if _, unreadable := errors.AsType[*fs.PathError](err); unreadable {
 		k.retryAt = time.Now().Add(time.Second)
 	}
+	caErr := k.ca.load() // an unusable CA file must not block a renewal
+
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if k.readErr = err; err == nil {
-		k.readErr = k.replace(cert)
+	if err == nil {
+		err = k.replace(cert, k.ca.pool.Load())
 	}
+	if caErr != nil && k.retryAt.IsZero() {
+		k.retryAt = time.Now().Add(time.Second)
+	}
+	k.readErr = cmp.Or(err, caErr)
 }
 
-// replace keeps the previous certificate if peers would reject cert, because open connections would hide that
-// until the next failover. The caller must hold mu.
-func (k *keyPair) replace(cert *tls.Certificate) (err error) {
-	expiring, chainErr := firstToExpire(cert, k.roots)
+// replace keeps the previous certificate and CAs if peers would reject cert, because open connections would hide
+// that until the next failover. The caller must hold mu.
+func (k *keyPair) replace(cert *tls.Certificate, roots *x509.CertPool) (err error) {
+	expiring, chainErr := firstToExpire(cert, roots)
 	if k.loaded != nil {
 		if time.Now().Before(cert.Leaf.NotBefore) {
 			k.retryAt = cert.Leaf.NotBefore
@@ -300,7 +388,7 @@ func (k *keyPair) replace(cert *tls.Certificate) (err error) {
 			err = chainErr
 		case k.memberHost == nil: // the members may trust a CA that a client does not
 		case k.trusted && unknown:
-			err = fmt.Errorf("%w; add its CA to the CA file, and restart the members", chainErr)
+			err = fmt.Errorf("%w; add its CA to the CA file of every member and client", chainErr)
 		default:
 			err = checkMember(cert.Leaf, *k.memberHost)
 		}
@@ -308,7 +396,8 @@ func (k *keyPair) replace(cert *tls.Certificate) (err error) {
 	if err != nil {
 		return fmt.Errorf("certificate file %s: %w", k.certFile, err)
 	}
-	k.loaded, k.expiring, k.trusted, k.retryAt = cert, expiring, k.trusted || chainErr == nil, time.Time{}
+	k.loaded, k.roots, k.expiring = cert, roots, expiring
+	k.trusted, k.retryAt = k.trusted || chainErr == nil, time.Time{}
 	return nil
 }
 
@@ -332,15 +421,10 @@ func firstToExpire(cert *tls.Certificate, roots *x509.CertPool) (*x509.Certifica
 	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
 		presented = append(presented, invalid.Cert)
 	}
-	byExpiry := func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
 	if err != nil {
-		return slices.MinFunc(presented, byExpiry), err
+		return certexpiry.First([][]*x509.Certificate{presented}), err
 	}
-	var ends []*x509.Certificate
-	for _, chain := range chains {
-		ends = append(ends, slices.MinFunc(chain, byExpiry))
-	}
-	return slices.MaxFunc(ends, byExpiry), nil
+	return certexpiry.First(chains), nil
 }
 
 func stat(file string) os.FileInfo {

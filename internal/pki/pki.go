@@ -125,6 +125,26 @@ func Ensure(dir, name string, lifetime time.Duration, renew bool, hosts ...strin
 	return issue(dir, name, lifetime, len(hosts) > 0, hosts)
 }
 
+// ReadCertificate returns the first certificate in a PEM file. If the file is missing, the error matches
+// fs.ErrNotExist.
+func ReadCertificate(file string) (*x509.Certificate, error) {
+	text, err := os.ReadFile(file)
+	if err != nil {
+		return nil, err
+	}
+
+	block, _ := pem.Decode(text)
+	if block == nil {
+		return nil, errs.Errorf(leases.ErrInvalid, "%s has no certificate in PEM format", file)
+	}
+
+	cert, err := x509.ParseCertificate(block.Bytes)
+	if err != nil {
+		return nil, errs.Errorf(leases.ErrInvalid, "%s: %v", file, err)
+	}
+	return cert, nil
+}
+
 // Validate checks the name and the hosts of a certificate.
 func Validate(name string, hosts ...string) error {
 	if !validName.MatchString(name) || strings.EqualFold(name, "ca") {

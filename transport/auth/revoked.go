@@ -27,12 +27,17 @@ func newRevocations(entries []string) (revocations, error) {
 	return r, nil
 }
 
+// KeyEntry returns the entry of a revoked list that matches every certificate with the key of cert.
+func KeyEntry(cert *x509.Certificate) string {
+	return fmt.Sprintf("key:%x", sha256.Sum256(cert.RawSubjectPublicKeyInfo))
+}
+
 // check matches a name with either kind, so that a mistake in the kind leaves nothing trusted.
 func (r revocations) check(cert *x509.Certificate) error {
 	if len(r) == 0 || cert == nil {
 		return nil
 	}
-	name, key := cert.Subject.CommonName, fmt.Sprintf("key:%x", sha256.Sum256(cert.RawSubjectPublicKeyInfo))
+	name, key := cert.Subject.CommonName, KeyEntry(cert)
 	if r[certKind+":"+name] || r[memberKind+":"+name] || r[key] {
 		return fmt.Errorf("the certificate of %q is revoked", cert.Subject)
 	}

@@ -139,11 +139,39 @@ func QueueHandshakes(t *tls.Config) {
 		if _, err := conn.Conn.Write(nil); err != nil { // it was closed meanwhile
 			return nil, err
 		}
-		if next != nil {
-			return next(hello)
+		if next == nil {
+			return nil, nil
 		}
-		return nil, nil
+
+		chosen, err := next(hello)
+		if chosen == nil || err != nil {
+			return nil, err
+		}
+		return withRequirements(chosen, t), nil
 	}
+}
+
+// withRequirements returns a copy of chosen, a result of GetConfigForClient, that keeps the protocols and the
+// checks of the listener's config. Otherwise it would accept revoked certificates.
+func withRequirements(chosen, listener *tls.Config) *tls.Config {
+	config := chosen.Clone()
+	config.MinVersion = listener.MinVersion
+	config.ClientAuth = listener.ClientAuth
+	config.NextProtos = listener.NextProtos
+
+	config.VerifyConnection = func(state tls.ConnectionState) error {
+		for _, verify := range []func(tls.ConnectionState) error{listener.VerifyConnection, chosen.VerifyConnection} {
+			if verify == nil {
+				continue
+			}
+			if err := verify(state); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+
+	return config
 }
 
 // HandshakeConn prepares conn for tls.Server with a config that was given to QueueHandshakes.

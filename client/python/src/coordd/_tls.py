@@ -41,7 +41,8 @@ class Credentials:
             raise ValueError("TLS needs ca, and either cert and key or auth_token_file")
         if ".eyJ" in token_file and not os.path.isfile(token_file):  # keep it out of tracebacks
             raise ValueError("auth_token_file is itself a token: write it to a file, and pass its name")
-        self._ca = read_ca(Path(ca))
+        self._ca_file = Path(ca).absolute()
+        self._ca_version, self._ca = file_version(self._ca_file), read_ca(Path(ca))
         self._pair = [Path(cert).absolute(), Path(key).absolute()] if cert else []
         self._token_file = Path(token_file).absolute() if token_file else None
         self._ticket, self._ticket_seen, self._ticket_lock = "", now(), threading.Lock()
@@ -63,6 +64,9 @@ class Credentials:
 
     def _reload(self) -> None:
         try:
+            with contextlib.suppress(OSError, ValueError):  # an unusable CA file must not block a renewal
+                if (version := file_version(self._ca_file)) != self._ca_version:
+                    self._ca_version, self._ca = version, read_ca(self._ca_file)
             with contextlib.suppress(OSError, ValueError):
                 if (versions := self._versions()) != self._loaded[0]:
                     self._loaded = versions, self._load_context(self._ticket)
@@ -76,7 +80,7 @@ class Credentials:
             self._reader = 0, 0.0
 
     def context(self) -> ssl.SSLContext:
-        """Return the same context until a refresh finds another certificate or key."""
+        """Return the same context until a refresh finds another certificate, key or CA."""
         return self._loaded[1]
 
     def for_handshake(self, context: ssl.SSLContext) -> ssl.SSLContext:
@@ -108,7 +112,7 @@ class Credentials:
         return self._headers
 
     def _versions(self) -> list[tuple[int, int, int]]:
-        return [(s.st_ino, s.st_ctime_ns, s.st_size) for s in map(os.stat, self._pair)]
+        return [self._ca_version, *map(file_version, self._pair)]
 
     def _load_context(self, ticket: str) -> ssl.SSLContext:
         def refuse_password() -> str:
@@ -135,6 +139,12 @@ class Credentials:
         if not JWT.fullmatch(token):
             raise ValueError(f"{self._token_file} does not contain a JWT")
         return {"Authorization": f"Bearer {token.decode()}"}
+
+
+def file_version(file: Path) -> tuple[int, int, int]:
+    """Return a value that changes when the file is written or replaced."""
+    info = os.stat(file)
+    return info.st_ino, info.st_ctime_ns, info.st_size
 
 
 def handshake(context: ssl.SSLContext, sock: socket.socket, host: str, on_queued: Callable[[], None]) -> ssl.SSLSocket:

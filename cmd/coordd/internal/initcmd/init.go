@@ -23,6 +23,7 @@ import (
 	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/health"
+	"github.com/coordd/coordd/internal/pki"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -33,6 +34,8 @@ type options struct {
 	dir            outputDir
 	example, renew bool
 	days           int
+	replaceKeys    []string
+	rotateCA       string // a step, or ""
 	out            cli.Output
 }
 
@@ -47,10 +50,16 @@ the stores, and writes a directory for each member and client. With the line
 "ephemeral: true", each listed member stands for replicas that share its directory.
 
 Keep the output directory, and run the command again after you edit the file. It
-never replaces the CA, and never initializes stores a second time.`,
+revokes the key of a member or client that you have removed. It never initializes
+stores a second time.
+
+To replace the CA, pass --rotate-ca with start, then switch, then finish. After
+each step, copy every directory to its machines. Nothing needs a restart.`,
 		Example: `  coordd init --example > cluster.yaml
   coordd init cluster.yaml
-  coordd init cluster.yaml --renew`,
+  coordd init cluster.yaml --renew
+  coordd init cluster.yaml --replace-key billing
+  coordd init cluster.yaml --rotate-ca start`,
 		Args:              cobra.MaximumNArgs(1),
 		ValidArgsFunction: cobra.FixedCompletions(nil, cobra.ShellCompDirectiveDefault),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -78,6 +87,9 @@ never replaces the CA, and never initializes stores a second time.`,
 	fs.StringVar((*string)(&o.dir), "output-dir", "", "`directory` to write (default: FILE without its extension)")
 	fs.BoolVar(&o.renew, "renew", false, "renew the certificates of all members and clients")
 	fs.IntVar(&o.days, "days", 365, "days until a new or renewed certificate expires")
+	fs.StringSliceVar(&o.replaceKeys, "replace-key", nil,
+		"give the members or clients with these `names` new keys, and revoke their old ones")
+	fs.StringVar(&o.rotateCA, "rotate-ca", "", "do a `step` of replacing the CA: start, switch or finish")
 	return o.out.Register(cmd)
 }
 
@@ -91,6 +103,11 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 	if err != nil {
 		return v, cli.Exit(cli.ExitUsage, err)
 	}
+	replaced, err := s.findHolders(o.replaceKeys)
+	if err = cmp.Or(err, o.dir.checkStep(o.rotateCA)); err != nil {
+		return v, err
+	}
+
 	if ids.ArbiterID == "" {
 		info, err := initStores(ctx, s, progress, v.warn)
 		if err != nil {
@@ -108,26 +125,57 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 	}
 	v.Dir, v.ArbiterID, v.ClusterID, v.Survival = string(o.dir), ids.ArbiterID, ids.ClusterID, survival(s)
 	v.Ephemeral = s.ephemeral
+
+	if err := o.dir.hideFromGit(); err != nil {
+		return v, err
+	}
+	revoked, err := o.dir.revokeKeys(ids, s.holders(), replaced)
+	if err != nil {
+		return v, err
+	}
+	if err := o.dir.rotate(o.rotateCA); err != nil {
+		return v, err
+	}
 	if v.Members, v.Clients, err = o.writeAll(s, ids); err != nil {
 		return v, err
 	}
+
+	for _, holder := range revoked {
+		v.Advice = append(v.Advice, revocationAdvice(holder, s.holders()))
+	}
+	v.Advice = append(v.Advice, o.dir.rotationAdvice(o.rotateCA)...)
+	o.warnOfExpiry(&v)
+	o.warnOfUnlisted(&v, s)
+
+	return v, nil
+}
+
+func (o *options) warnOfExpiry(v *view) {
+	// No certificate outlasts its CA, so a renewal would not help.
+	ca, err := pki.ReadCertificate(o.dir.path(currentCA, "ca.pem"))
+	if err == nil && time.Until(ca.NotAfter) < max(30*day, min(time.Duration(o.days), 365)*day) && !o.dir.has(nextCA) {
+		v.warn("the CA expires on %s; pass --rotate-ca start", ca.NotAfter.Format(time.DateOnly))
+	}
+
 	for _, d := range slices.Concat(v.Members, v.Clients) {
 		if !o.renew && !d.isNew && time.Until(d.Expires) < 30*day {
 			v.warn("the certificate of %s expires on %s; pass --renew", d.Name, d.Expires.Format(time.DateOnly))
 		}
 	}
+}
+
+func (o *options) warnOfUnlisted(v *view, s spec) {
 	for _, name := range o.dir.unlisted("member", s.members) {
 		remove := "run coordd remove " + name
 		if s.ephemeral {
 			remove = "stop its replicas"
 		}
-		v.warn("%s is no longer listed; %s, add member:%[1]s to revoked under policy, and delete %[3]s",
+		v.warn("%s is no longer listed; %s before you copy the new policy, and delete %s",
 			name, remove, o.dir.path("members", name))
 	}
 	for _, name := range o.dir.unlisted("client", s.clients) {
-		v.warn("%s is no longer listed, and the policy has lost its rule; delete %s", name, o.dir.path("clients", name))
+		v.warn("%s is no longer listed; delete %s", name, o.dir.path("clients", name))
 	}
-	return v, nil
 }
 
 // initStores checks every store before it initializes any, so that the user can still replace an unsuitable one.
@@ -177,6 +225,7 @@ type view struct {
 	Ephemeral bool               `json:"ephemeral"`
 	Survival  *coorddv1.Survival `json:"survival"`
 	Warnings  []string           `json:"warnings,omitempty"`
+	Advice    []string           `json:"advice,omitempty"` // what to do besides copying the directories
 	Members   []directory        `json:"members"`
 	Clients   []directory        `json:"clients,omitempty"`
 }
@@ -203,6 +252,10 @@ func (v view) WriteText(w io.Writer) {
 		}
 		return []string{d.Path, cmp.Or(host, "the client's machines"), d.nextStep()}
 	})
+
+	if len(v.Advice) > 0 {
+		fmt.Fprintf(w, "\n%s\n", strings.Join(v.Advice, "\n"))
+	}
 }
 
 func (d directory) nextStep() string {
@@ -215,7 +268,7 @@ func (d directory) nextStep() string {
 		return "coordd serve --config " + config
 	case d.Address == "":
 		return "nothing"
-	case slices.Contains(d.Changed, configFile) || slices.Contains(d.Changed, "ca.pem"):
+	case slices.Contains(d.Changed, configFile):
 		return "restart it, one member at a time"
 	}
 	return "nothing"

@@ -1,6 +1,7 @@
 package initcmd
 
 import (
+	"crypto/x509"
 	"encoding/json"
 	"fmt"
 	"net/http"
@@ -18,7 +19,9 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/servecmd"
 	"github.com/coordd/coordd/internal/config/configfile"
+	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
+	"github.com/coordd/coordd/transport/auth"
 )
 
 // fixture is a cluster file in the working directory, with one fake table.
@@ -134,7 +137,7 @@ func TestRunAgain(t *testing.T) {
 	f.edit("clients:", "clients:\n- {name: ops, names: ['*'], max-ttl: 1m, max-percent: 50}")
 	f.wantChanged("", "a[policy.yaml]b[policy.yaml]ops"+newClient)
 	f.edit("name: a,", "name: a, hosts: [lb], serve: {memory: true, max-ttl: 10s},", "name: b,", "name: c,")
-	f.wantWarning(f.wantChanged("", "a[coordd.yaml member.pem]c"+newMember), "coordd remove b")
+	f.wantWarning(f.wantChanged("", "a[coordd.yaml member.pem policy.yaml]c"+newMember), "coordd remove b")
 	f.must(os.Link("c/ca/ca.pem", "idp.pem"))
 	f.text += "policy: {revoked: ['member:b'], issuers: [{name: idp, url: 'https://idp', ca: idp.pem}]}"
 	f.wantChanged("", "a[idp.pem policy.yaml]c[idp.pem policy.yaml]")
@@ -235,5 +238,116 @@ func TestBadFileChangesNothing(t *testing.T) {
 		if outputDir("c").has() || len(f.table.Load().Keys()) > 0 {
 			t.Fatalf("%q: init wrote something", c[1])
 		}
+	}
+}
+
+// isRevoked reports whether member a's policy rejects cert.
+func (f *fixture) isRevoked(cert *x509.Certificate) bool {
+	policy, err := auth.LoadPolicy("c/members/a/policy.yaml")
+	f.must(err)
+
+	return policy.CheckRevoked(cert) != nil
+}
+
+func (f *fixture) certificate(file string) *x509.Certificate {
+	cert, err := pki.ReadCertificate(file)
+	f.must(err)
+
+	return cert
+}
+
+func TestOldKeysStayRevoked(t *testing.T) {
+	const client, member = "c/clients/job/client.pem", "c/members/b/member.pem"
+
+	f := newFixture(t)
+	f.init("")
+	removed := []*x509.Certificate{f.certificate(client), f.certificate(member)}
+
+	f.must(os.RemoveAll("c/clients/job"))
+	f.edit("name: job", "name: other", "name: b,", "name: c,")
+	f.init("")
+	f.edit("name: other", "name: job", "name: c,", "name: b,")
+	f.init("")
+	replaced := []*x509.Certificate{f.certificate(client), f.certificate(member)}
+
+	f.wantChanged("--replace-key job,b",
+		"a[policy.yaml]b[member.key member.pem policy.yaml]job[client.key client.pem]")
+	f.wantChanged("", "")
+
+	for i, cert := range slices.Concat(removed, replaced) {
+		if !f.isRevoked(cert) {
+			t.Errorf("old certificate %d, of %s, is accepted", i, cert.Subject)
+		}
+	}
+	if f.isRevoked(f.certificate(client)) || f.isRevoked(f.certificate(member)) {
+		t.Error("a new key is revoked")
+	}
+
+	if code, _, stderr := f.coordd("init c.yaml --replace-key nobody"); code != cli.ExitUsage {
+		t.Errorf("for an unknown name: got code %d and %q", code, stderr)
+	}
+}
+
+func TestRotateCA(t *testing.T) {
+	const caFile, certFile = "c/members/a/ca.pem", "c/clients/job/client.pem"
+
+	f := newFixture(t)
+	f.init("")
+	old := f.certificate(certFile)
+
+	trusts := func(cert *x509.Certificate, bundle []byte) bool {
+		opts := x509.VerifyOptions{Roots: x509.NewCertPool(), KeyUsages: cert.ExtKeyUsage}
+		opts.Roots.AppendCertsFromPEM(bundle)
+		_, err := cert.Verify(opts)
+		return err == nil
+	}
+	bundle := func() []byte {
+		text, err := os.ReadFile(caFile)
+		f.must(err)
+		return text
+	}
+
+	for _, step := range []struct{ early, name, changed, advice string }{
+		{"switch", "start", "a[ca.pem]b[ca.pem]job[ca.pem]", "--rotate-ca switch"},
+		{
+			"finish", "switch", "a[member.key member.pem]b[member.key member.pem]job[client.key client.pem]",
+			"--rotate-ca finish",
+		},
+		{"start", "finish", "a[ca.pem]b[ca.pem]job[ca.pem]", "restart the members"},
+	} {
+		if code, _, _ := f.coordd("init c.yaml --rotate-ca " + step.early); code != cli.ExitUsage {
+			t.Errorf("%s before %s: got code %d", step.early, step.name, code)
+		}
+
+		certBefore, bundleBefore := f.certificate(certFile), bundle()
+		v := f.wantChanged("--rotate-ca "+step.name, step.changed)
+		if !strings.Contains(fmt.Sprint(v.Advice), step.advice) {
+			t.Errorf("%s: got the advice %q, want %q", step.name, v.Advice, step.advice)
+		}
+		if !trusts(certBefore, bundle()) || !trusts(f.certificate(certFile), bundleBefore) {
+			t.Errorf("%s: machines with and without this step reject each other", step.name)
+		}
+
+		f.wantChanged("--rotate-ca "+step.name, "")
+	}
+
+	if trusts(old, bundle()) {
+		t.Error("the old CA is still trusted")
+	}
+
+	f.init("--rotate-ca start")
+	f.must(os.Rename("c/ca", "c/ca.previous"))
+	if v := f.init(""); !strings.Contains(fmt.Sprint(v.Advice), "--rotate-ca finish") {
+		t.Errorf("after an interrupted switch: got the advice %q", v.Advice)
+	}
+}
+
+func TestGitIgnoresTheDirectory(t *testing.T) {
+	f := newFixture(t)
+	f.init("")
+
+	text, err := os.ReadFile("c/.gitignore")
+	if f.must(err); !strings.HasSuffix(string(text), "\n*\n") {
+		t.Errorf("got %q, want a pattern for all files", text)
 	}
 }

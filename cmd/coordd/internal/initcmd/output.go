@@ -41,6 +41,7 @@ type state struct {
 	Shards         uint32        `yaml:"shards"`
 	ShardBytes     uint32        `yaml:"shard-bytes"`
 	Ephemeral      *bool         `yaml:"ephemeral"` // nil if unknown
+	Holders        []string      `yaml:"holders"`   // of keys at the last run; see spec.holders
 }
 
 // allows returns a *leases.InvalidError if a setting differs from the arbiter's.
@@ -68,6 +69,9 @@ func (d outputDir) load() (s state, _ error) {
 	if !d.has(stateFile) && !d.has("members") && !d.has("clients") {
 		return s, nil
 	}
+	if err := d.completeSwitch(); err != nil {
+		return s, err
+	}
 	text, err := os.ReadFile(d.path(stateFile))
 	if err = cmp.Or(err, yaml.Unmarshal(text, &s)); err == nil {
 		if _, bad := leases.ParseID(s.ClusterID); bad != nil || !replicated.ValidID(s.ArbiterID) {
@@ -77,8 +81,9 @@ func (d outputDir) load() (s state, _ error) {
 	if err != nil {
 		return s, fmt.Errorf("%s: %w; restore it, or write it with a member's arbiter-id and a client's cluster-id",
 			d.path(stateFile), cli.WithoutPath(err))
-	} else if !d.has("ca", "ca.pem") {
-		return s, fmt.Errorf("%s is missing, and members would not trust a new CA; restore it", d.path("ca", "ca.pem"))
+	} else if !d.has(currentCA, "ca.pem") {
+		return s, fmt.Errorf("%s is missing, and members would not trust a new CA; restore it",
+			d.path(currentCA, "ca.pem"))
 	}
 	return s, nil
 }
@@ -90,22 +95,41 @@ func (d outputDir) create(info setup.Info, ephemeral bool) (state, error) {
 		ArbiterID: info.ID, ClusterID: info.Cluster.String(), Ephemeral: &ephemeral,
 		Lease: set.Lease, MinGracePeriod: set.MinGracePeriod, Shards: set.Shards.Count, ShardBytes: set.Shards.Bytes,
 	}
-	if !d.has("ca") {
-		if info.Claimed {
-			return s, cli.Usagef("cluster %s already uses these stores, and would not trust a new CA; "+
-				"pass its directory as --output-dir, or put its ca.pem and ca.key in %s", s.ClusterID, d.path("ca"))
-		}
-		temp := d.path(".ca.tmp")
-		if err := os.RemoveAll(temp); err != nil {
-			return s, err
-		} else if _, err := pki.CreateCA(temp, caLifetime); err != nil {
-			return s, err
-		} else if err := os.Rename(temp, d.path("ca")); err != nil {
+	needsCA := !d.has(currentCA)
+	if needsCA && info.Claimed {
+		return s, cli.Usagef("cluster %s already uses these stores, and would not trust a new CA; "+
+			"pass its directory as --output-dir, or put its ca.pem and ca.key in %s", s.ClusterID, d.path(currentCA))
+	}
+
+	if err := d.hideFromGit(); err != nil {
+		return s, err
+	}
+
+	if needsCA {
+		if err := d.createCA(currentCA); err != nil {
 			return s, err
 		}
 	}
+
+	return s, d.save(s)
+}
+
+func (d outputDir) save(s state) error {
 	_, err := update(d.path(stateFile), render("Keep it: with it, init never initializes stores again.", s))
-	return s, err
+	return err
+}
+
+// hideFromGit writes a .gitignore, unless the user has one there.
+func (d outputDir) hideFromGit() error {
+	if d.has(".gitignore") {
+		return nil
+	}
+
+	_, err := update(
+		d.path(".gitignore"),
+		[]byte("# Written by coordd init. This directory has keys and passwords.\n*\n"),
+	)
+	return err
 }
 
 // directory describes the files of a member or a client.
@@ -122,6 +146,12 @@ const generated = "Edit the cluster file instead, and run it again."
 
 // writeAll updates the directories of the members and the clients.
 func (o *options) writeAll(s spec, ids state) (members, clients []directory, _ error) {
+	revoked, err := o.dir.revokedKeys()
+	if err != nil {
+		return nil, nil, err
+	}
+	s.policy.Revoked = slices.Concat(s.policy.Revoked, revoked)
+
 	var addrs []string
 	for _, m := range s.members {
 		files := maps.Clone(s.attached)
@@ -146,11 +176,14 @@ func (o *options) writeAll(s spec, ids state) (members, clients []directory, _ e
 
 // write updates a directory with files, the configuration and the credentials.
 func (o *options) write(role string, id identity, files map[string][]byte) (directory, error) {
-	cert, err := pki.Ensure(o.dir.path("ca"), id.name, time.Duration(o.days)*day, o.renew, id.hosts...)
+	cert, err := pki.Ensure(o.dir.path(currentCA), id.name, time.Duration(o.days)*day, o.renew, id.hosts...)
 	if err != nil {
 		return directory{}, err
 	}
-	for name, source := range map[string]string{"ca.pem": cert.CA, role + ".pem": cert.Cert, role + ".key": cert.Key} {
+	if files["ca.pem"], err = o.dir.trustedCAs(); err != nil {
+		return directory{}, err
+	}
+	for name, source := range map[string]string{role + ".pem": cert.Cert, role + ".key": cert.Key} {
 		if files[name], err = os.ReadFile(source); err != nil {
 			return directory{}, err
 		}
