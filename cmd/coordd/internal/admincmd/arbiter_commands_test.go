@@ -2,6 +2,7 @@ package admincmd
 
 import (
 	"encoding/json"
+	"encoding/pem"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -11,6 +12,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+
+	"github.com/spf13/cobra"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/config/flagset"
@@ -227,5 +230,30 @@ func TestPrefixesSeparateArbiters(t *testing.T) {
 		s.urls[0] = url + prefix
 		s.run(0, "Done.", "recover --yes --arbiter-id", v.ID)
 		s.wantRecovered(v)
+	}
+}
+
+func TestRemoveFindsTheStoreOfAFileInAnotherDirectory(t *testing.T) {
+	const url = "postgres://u@db.example.com/d?sslrootcert=db.pem"
+	dir := t.TempDir()
+
+	server := httptest.NewTLSServer(nil)
+	defer server.Close()
+	for name, data := range map[string][]byte{
+		"db.pem":      pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}),
+		"coordd.yaml": []byte("arbiter: " + url),
+	} {
+		if err := os.WriteFile(filepath.Join(dir, name), data, 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	root := cli.Setup(cli.Group(&cobra.Command{Use: "coordd"}, NewArbiter()))
+	args := []string{"arbiter", "remove", url, "--config", filepath.Join(dir, "coordd.yaml")}
+	var out strings.Builder
+	cli.Execute(t.Context(), root, args, nil, &out, &out)
+
+	if want := "--arbiter lists only PostgreSQL"; !strings.Contains(out.String(), want) {
+		t.Errorf("got %q, want %q", &out, want)
 	}
 }

@@ -21,6 +21,7 @@ type config struct {
 	name    string
 	arbiter bool // the command manages a member's arbiter; dev and drill must never get its stores
 
+	file       *configfile.File  // nil without --config
 	clientFile string            // the absolute path, if it is a client's file
 	values     map[string]string // the file's values that nothing overrides, by flag
 }
@@ -70,6 +71,7 @@ func applyConfig(fs *pflag.FlagSet) error {
 	if !file.Has("name", "listen", "data-dir", "arbiter") {
 		c.clientFile = file.Path
 	}
+	c.file = file
 	c.values = map[string]string{}
 	given := func(flag string) bool { return fs.Changed(flag) && c.values[flag] == "" }
 	return file.Each(func(key, value *yaml.Node) (err error) {
