@@ -38,7 +38,9 @@ nfpms:
     contents:
       - {src: deploy/systemd/coordd.service, dst: /usr/lib/systemd/system/coordd.service}
       - {src: deploy/systemd/coordd-cron@.service, dst: /usr/lib/systemd/system/coordd-cron@.service}
-      - {src: deploy/coordd.yaml, dst: /etc/coordd/coordd.yaml, type: config|noreplace}
+      # No file goes into /etc, where a change would make an upgrade ask which version to keep.
+      - {dst: /etc/coordd, type: dir, file_info: {mode: 0755}}
+      - {src: deploy/coordd.yaml, dst: /usr/share/coordd/coordd.yaml, file_info: {mode: 0644}}
       - {src: bin/man/*.1.gz, dst: /usr/share/man/man1/, file_info: {mode: 0644}}
       - {src: LICENSE, dst: /usr/share/doc/coordd/copyright}
     scripts:
