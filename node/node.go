@@ -162,6 +162,10 @@ func (n *Node) WaitReady(ctx context.Context) error {
 	}
 }
 
+// CheckReady returns nil if a started node passes the check at /readyz, so that a rolling restart may go on to the
+// next member. Otherwise the error gives the reason. Unlike WaitReady, it also requires a usable arbiter.
+func (n *Node) CheckReady(ctx context.Context) error { return n.health.ready(ctx) }
+
 // Status returns this node's view.
 func (n *Node) Status() Status { return n.reporter.status() }
 

@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
+	"sync"
 	"syscall"
 	"time"
 
@@ -20,6 +21,7 @@ import (
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/drill/subject"
+	"github.com/coordd/coordd/cmd/coordd/internal/systemd"
 	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/config/memberconfig"
 	"github.com/coordd/coordd/internal/logqueue"
@@ -151,6 +153,7 @@ func (o *serveOptions) config(
 // service is a *node.Node, or a wrapper that lets drills control it.
 type service interface {
 	Start(context.Context) error
+	CheckReady(context.Context) error
 	Done() <-chan struct{}
 	Err() error
 	CloseDelay() time.Duration
@@ -185,14 +188,29 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 		}
 		return startError(err, "--listen, --http or --metrics")
 	}
+
+	unit := systemd.FromEnv()
+	var notifying sync.WaitGroup
+	notifying.Go(func() {
+		if err := unit.StartedWhenReady(ctx, n.CheckReady); err != nil {
+			config.Log.Error("cannot report the start to systemd", "err", err)
+		}
+	})
+
 	select {
 	case <-n.Done():
 	case <-ctx.Done():
 	}
 	stop() // let a second signal kill the process
+	notifying.Wait()
+
 	if err = n.Err(); err == nil {
 		config.Log.Info("stopping; signal again to exit immediately", "reason", context.Cause(ctx))
+		if err := unit.Stopping(); err != nil {
+			config.Log.Warn("systemctl restart will not wait until this member is ready", "err", err)
+		}
 	}
+
 	timeout := stopTimeout + n.CloseDelay()
 	closing, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), timeout,
 		fmt.Errorf("timed out after %v", timeout))

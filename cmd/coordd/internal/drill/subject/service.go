@@ -111,6 +111,14 @@ func (s *Service) Err() error {
 	return s.err
 }
 
+// CheckReady returns the result of the node's CheckReady, or an error during a restart.
+func (s *Service) CheckReady(ctx context.Context) error {
+	if n := s.subject.Node(); n != nil {
+		return n.CheckReady(ctx)
+	}
+	return &leases.UnavailableError{Reason: s.config.Name + " is restarting"}
+}
+
 // CloseDelay returns the node's CloseDelay, or 0 during a restart.
 func (s *Service) CloseDelay() time.Duration {
 	if n := s.subject.Node(); n != nil {
