@@ -88,6 +88,10 @@ var components = []struct{ packages, mayImport patterns }{
 			"arbiter/replicated arbiter/setup client node transport transport/api/... internal/protocol/authority",
 	},
 	{"internal/config/...", apiTypes + "arbiter/... client node transport transport/auth internal/config/..."},
+	{
+		"cmd/coordd/internal/uicmd",
+		"cmd/coordd/internal/cli transport transport/api/... internal/health internal/rpc/gateway internal/rpc/server",
+	},
 	{"member", apiTypes + "client node internal/config/..."},
 	{
 		"cmd/... examples/...",

@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/runcmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/servecmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/statecmd"
+	"github.com/coordd/coordd/cmd/coordd/internal/uicmd"
 	"github.com/coordd/coordd/internal/version"
 )
 
@@ -51,8 +52,9 @@ func NewRoot() *cobra.Command {
 		runcmd.NewRun(), runcmd.NewCron(), jobcmd.NewJob(), leasecmd.NewLease(), leasecmd.NewFence(),
 		statecmd.NewCheckpoint(), statecmd.NewTopic())
 	cli.AddSection(root, "Cluster",
-		servecmd.NewDev(), initcmd.NewInit(), servecmd.NewServe(), admincmd.NewStatus(), statecmd.NewEvents(),
-		admincmd.NewTransferLeadership(), admincmd.NewRemove(), admincmd.NewGossip(), admincmd.NewCert())
+		servecmd.NewDev(), initcmd.NewInit(), servecmd.NewServe(), admincmd.NewStatus(), uicmd.NewUI(),
+		statecmd.NewEvents(), admincmd.NewTransferLeadership(), admincmd.NewRemove(), admincmd.NewGossip(),
+		admincmd.NewCert())
 	cli.AddSection(root, "Failover and recovery",
 		admincmd.NewArbiter(), admincmd.NewAuthority(), admincmd.NewFailover(),
 		admincmd.NewTakeover(), servecmd.NewRecover(), drillcmd.NewDrill())

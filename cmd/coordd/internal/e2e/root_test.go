@@ -275,8 +275,8 @@ func TestUsageErrors(t *testing.T) {
 func TestRootHelpFitsOneScreen(t *testing.T) {
 	for _, args := range [][]string{{}, {"help"}, {"--help"}} {
 		got := inProcess(t, args...)
-		if lines := strings.Count(got.stdout, "\n"); got.code != 0 || lines > 42 {
-			t.Errorf("coordd %v: got code %d and %d lines, want 0 and at most 42", args, got.code, lines)
+		if lines := strings.Count(got.stdout, "\n"); got.code != 0 || lines > 43 {
+			t.Errorf("coordd %v: got code %d and %d lines, want 0 and at most 43", args, got.code, lines)
 		}
 		for _, cmd := range app.NewRoot().Commands() {
 			if !strings.Contains(got.stdout, " "+cmd.Name()) {
