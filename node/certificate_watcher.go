@@ -16,13 +16,21 @@ import (
 // certificatePoll is how often a member looks for a new certificate if it makes no connections.
 const certificatePoll = 5 * time.Second
 
-// certificateWatcher reacts to changes of the member's certificate.
+// certificateWatcher reacts to changes of the member's certificate, and watches those of clients.
 type certificateWatcher struct {
 	*env
 	dir     *directory.Directory
 	local   *localMember
 	driver  *authorityDriver
 	domains *domains.Manager
+}
+
+// trackClients keeps env.clientCerts up to date.
+func (w *certificateWatcher) trackClients() {
+	for w.cfg.TLS != nil && w.ctx.Err() == nil {
+		w.pause(certificatePoll)
+		w.clientCerts.refresh(w.gate.CertifiedConns(), w.dir.Reachable())
+	}
 }
 
 // run logs reloads of the certificate, and each new problem with it. It sets env.certificate.

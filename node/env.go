@@ -32,6 +32,8 @@ type env struct {
 	certificate atomic.Pointer[transport.CertificateStatus] // at the last poll, or nil
 	dataDirErr  atomic.Pointer[error]                       // likewise
 
+	clientCerts clientCertificates
+
 	stopping atomic.Bool // Close has been called
 	leaving  atomic.Bool // this ephemeral member has handed over its state, and waits for its removal
 

@@ -60,9 +60,10 @@ func (e *env) security() *peerv1.Security {
 		return nil
 	}
 	s := &peerv1.Security{
-		PolicyUnhealthy: !e.cfg.Policy.Healthy(),
-		Revocations:     e.cfg.Policy.Revocations(),
-		PolicyRules:     e.cfg.Policy.Rules(),
+		PolicyUnhealthy:    !e.cfg.Policy.Healthy(),
+		Revocations:        e.cfg.Policy.Revocations(),
+		PolicyRules:        e.cfg.Policy.Rules(),
+		ClientCertificates: e.clientCerts.proto(),
 	}
 	cert := e.certificate.Load()
 	s.CertificateRefused = cert != nil && cert.ReloadErr != nil

@@ -244,6 +244,7 @@ func (m *nodeMetrics) Describe(to chan<- *prometheus.Desc) {
 	to <- storeReachable
 	to <- storeRoundTrip
 	to <- storeErrors
+	to <- expiringCertificate
 }
 
 // Collect implements prometheus.Collector.
@@ -255,10 +256,18 @@ func (m *nodeMetrics) Collect(to chan<- prometheus.Metric) {
 	for _, g := range statusMetrics {
 		to <- prometheus.MustNewConstMetric(g.desc, g.kind, g.value(s))
 	}
+	for _, c := range s.Expiring {
+		expires := float64(c.Expires.Unix())
+		to <- prometheus.MustNewConstMetric(expiringCertificate, prometheus.GaugeValue, expires, c.Kind, c.Name)
+	}
 	if s.Authority != nil {
 		collectStores(to, s.Authority.Arbiter.Stores)
 	}
 }
+
+var expiringCertificate = prometheus.NewDesc("coordd_expiring_certificate_timestamp_seconds",
+	"When a certificate in use expires, in Unix time. Only those that expire soon have a series.",
+	[]string{"kind", "name"}, nil)
 
 var (
 	storeReachable = storeDesc("reachable", "1 if this node can use the store.")

@@ -128,6 +128,7 @@ func (n *Node) start(ctx context.Context) error {
 	}
 	n.loops.Go(n.links.run)
 	n.loops.Go(n.certificates.run)
+	n.loops.Go(n.certificates.trackClients)
 	n.loops.Go(n.domains.Run)
 	if dir, onDisk := n.local.identities.(*identity.Dir); onDisk {
 		n.loops.Go(dataDirWatcher{n.env, func() error { return dir.Touch(n.local.identity()) }}.run)

@@ -85,6 +85,7 @@ func newParts(e *env) parts {
 	if e.cfg.TLS != nil {
 		p.authorizer = server.NewAuthorizer(e.cfg.Policy, e.log)
 		e.cfg.Network, e.gate.Certified = gatedNetwork{e.cfg.Network, e.gate}, p.authorizer.Certified
+		e.gate.OnCertified = e.clientCerts.observe
 	}
 	if e.cfg.Arbiter != nil {
 		p.driver = new(authorityDriver)

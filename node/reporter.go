@@ -112,7 +112,9 @@ func (rp *reporter) status() Status {
 			s.Epoch, s.Revision, s.Leases = s.Authority.Epoch, 0, stats.Leases
 		}
 	}
-	s.GrantErr, s.CertificateExpiry = rp.health.checkGrants(false), rp.cfg.TLS.Status().NotAfter
+	cert := rp.cfg.TLS.Status()
+	s.CertificateExpiry, s.Expiring = cert.NotAfter, expiringCertificates(cert, rp.clientCerts.uses())
+	s.GrantErr = rp.health.checkGrants(false)
 	s.RenewErr = ignoreGrace(s.GrantErr)
 	s.PolicyHealthy, s.RejectedRequests = rp.cfg.Policy.Healthy(), rp.authorizer.Rejected()
 	s.PendingConns, s.EvictedConns = rp.gate.Stats()

@@ -136,6 +136,31 @@ func TestStatusWarnsOfAFollowersCertificateAndPolicy(t *testing.T) {
 	await("differ from those of "+name+", so", 2)
 }
 
+func TestStatusNamesAnExpiringClientUntilItsRenewal(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 2, allowCerts)
+	leader := serving(t, s.nodes)
+	api := coorddv1.NewCoorddClient(s.grpc(s.member("admin"), leader))
+	await := func(want bool) {
+		t.Helper()
+		for _, n := range []*node.Node{s.follower(), leader} {
+			eventually(t, "the member's list", func() bool { return (len(n.Status().Expiring) > 0) == want })
+		}
+		r := must(api.Status(timeout(t), &coorddv1.StatusRequest{Verdict: true}))
+		if strings.Contains(fmt.Sprint(r.Verdict.Problems), "at 127.0.0.1 is valid only until") != want {
+			t.Fatalf("got %v, want a warning: %t", r.Verdict, want)
+		}
+	}
+
+	// Certificates are backdated by five minutes, so this one is in its last quarter.
+	job := loadFiles(must(pki.Client(s.dir, "job", 90*time.Second)))
+	must(s.dial(job, leader).Acquire(timeout(t), "a"))
+	await(true)
+
+	must(pki.Client(s.dir, "job", 50*time.Minute))
+	await(false)
+}
+
 // Otherwise a member without a policy would accept revoked certificates unnoticed.
 func TestStatusWarnsOfAMemberWithoutARevokedList(t *testing.T) {
 	t.Parallel()

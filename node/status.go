@@ -37,12 +37,13 @@ type Status struct {
 	Waiters           int // queued on this node
 	ElectionTimeout   time.Duration
 	Members           []Member
-	Unjoined          []Member          // nodes that reach the arbiter but cannot join; only the leader knows them
-	Domains           []Domain          // sorted by name
-	FullestQuota      leases.QuotaUse   // the one closest to its limit; zero if none is in use
-	OtherFullQuotas   []leases.QuotaUse // up to 15 further ones that are almost full, fullest first
-	Authority         *AuthorityStatus  // nil without an arbiter
-	Drills            bool              // Config.Drills is set
+	Unjoined          []Member              // nodes that reach the arbiter but cannot join; only the leader knows them
+	Domains           []Domain              // sorted by name
+	FullestQuota      leases.QuotaUse       // the one closest to its limit; zero if none is in use
+	OtherFullQuotas   []leases.QuotaUse     // up to 15 further ones that are almost full, fullest first
+	Expiring          []ExpiringCertificate // this node's certificate or CA, and the first 16 of all members' clients
+	Authority         *AuthorityStatus      // nil without an arbiter
+	Drills            bool                  // Config.Drills is set
 	JobState          JobStateStatus
 }
 
@@ -111,6 +112,11 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	}
 	for _, u := range s.OtherFullQuotas {
 		p.OtherFullQuotas = append(p.OtherFullQuotas, quotaProto(u))
+	}
+	for _, c := range s.Expiring {
+		p.ExpiringCertificates = append(p.ExpiringCertificates, &coorddv1.ExpiringCertificate{
+			Kind: c.Kind, Name: c.Name, Hosts: c.Hosts, ExpiresUnixMs: c.Expires.UnixMilli(),
+		})
 	}
 	if !s.Cluster.IsZero() {
 		p.Cluster = s.Cluster.String()

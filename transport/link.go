@@ -105,6 +105,7 @@ func newLink(
 		if latest := ticket.Load(); latest != nil {
 			ctx = admission.WithTicket(ctx, *latest)
 		}
+		presented := t.clientCertificate()
 		conn, err := mux.Dial(ctx, connect, dialAddr(addr), t.ClientConfig(), mux.ProtoGRPC)
 		if err != nil {
 			if l.lastErr.Store(&err); l.onRefused != nil && l.refused() {
@@ -113,7 +114,12 @@ func newLink(
 			return nil, err
 		}
 		l.conn.Store(&conn)
-		return &linkConn{Conn: conn, link: l}, nil
+
+		open, onClose := context.WithCancel(context.Background())
+		if presented != nil {
+			go presentRenewals(open, t, n, dialAddr(addr), presented)
+		}
+		return &linkConn{Conn: conn, link: l, onClose: onClose}, nil
 	}
 	var opts []grpc.DialOption
 	if t != nil && t.Token != nil {
@@ -246,8 +252,14 @@ func withoutAddresses(err error) error {
 // rejects a client certificate, or plaintext, only after the client has finished its handshake.
 type linkConn struct {
 	net.Conn
-	link *link
-	read atomic.Bool
+	link    *link
+	read    atomic.Bool
+	onClose func()
+}
+
+func (c *linkConn) Close() error {
+	c.onClose()
+	return c.Conn.Close()
 }
 
 func (c *linkConn) Read(p []byte) (int, error) {

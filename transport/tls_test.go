@@ -389,6 +389,61 @@ func TestHungCredentialFilesDelayNoCall(t *testing.T) {
 	within(t, "the calls", done)
 }
 
+func TestCAIsReloaded(t *testing.T) {
+	old, next := newTestCA(t), newTestCA(t)
+	oldPEM, oldErr := os.ReadFile(old.caFile)
+	nextPEM, nextErr := os.ReadFile(next.caFile)
+	replace := func(file string, text []byte) {
+		err := errors.Join(oldErr, nextErr, os.WriteFile(file+".new", text, 0o600), os.Rename(file+".new", file))
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	connect := func(from *transport.TLS, addr string) error {
+		conn, err := mux.Dial(
+			timeout(t, 10*time.Second),
+			transport.TCP().Dial,
+			addr,
+			from.ClientConfig(),
+			mux.ProtoGRPC,
+		)
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+
+		_, err = conn.Read(make([]byte, 1))
+		return err
+	}
+	await := func(what string, from *transport.TLS, addr string, want error) {
+		t.Helper()
+		for deadline := time.Now().Add(10 * time.Second); ; time.Sleep(10 * time.Millisecond) {
+			err := connect(from, addr)
+			if errors.Is(err, want) {
+				return
+			}
+			if time.Now().After(deadline) {
+				t.Fatalf("%s: got %v, want %v", what, err, want)
+			}
+		}
+	}
+
+	addr, client := serve(t, &backend{}, withTLS(old.load("n1"))).addr, next.load("client")
+	await("without trust", client, addr, transport.ErrTLS)
+
+	replace(next.caFile, append(nextPEM, oldPEM...))
+	await("if only the client trusts both", client, addr, transport.ErrTLS)
+
+	replace(old.caFile, append(oldPEM, nextPEM...))
+	await("if both trust both", client, addr, nil)
+
+	replace(old.caFile, []byte("damaged"))
+	await("with a damaged file", client, addr, nil)
+
+	replace(old.caFile, oldPEM)
+	await("after the trust has ended", client, addr, transport.ErrTLS)
+}
+
 func TestUnreadableCertificateIsTriedAgain(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		ca := newTestCA(t)

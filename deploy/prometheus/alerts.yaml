@@ -275,11 +275,11 @@ groups:
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddinvalidpeermessages
 
       - alert: CoorddCertificateExpiring
-        expr: (coordd_certificate_expiry_timestamp_seconds > 0) - time() < 7 * 86400
+        expr: min by (coordd_cluster, kind, name) (coordd_expiring_certificate_timestamp_seconds)
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: A member's certificate expires within a week.
+          summary: The certificate of {{ $labels.kind }} {{ $labels.name }} expires soon or has expired.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddcertificateexpiring
 
       - alert: CoorddPolicyUnhealthy

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/coordd/coordd/leases"
@@ -89,8 +90,29 @@ func (v view) hostWarnings() (problems problemList) {
 	return problems
 }
 
+// expiryWarnings covers the certificates of clients and CAs. Each member reports its own in Member.
+func (v view) expiryWarnings() (problems problemList) {
+	for _, c := range v.ExpiringCertificates {
+		end := time.UnixMilli(c.ExpiresUnixMs).UTC().Format(time.RFC3339)
+
+		switch c.Kind {
+		case "client":
+			const cause = "the certificate of client %q at %s is valid only until %s"
+			problems.add(fmt.Sprintf(cause, c.Name, strings.Join(c.Hosts, ", "), end),
+				"renew it, as with coordd init --renew, and copy it there; an expired one cannot reconnect")
+		case "ca":
+			problems.add(fmt.Sprintf("the certificate of the CA %q is valid only until %s", c.Name, end),
+				"change the CA, as with coordd init --rotate-ca start")
+		}
+	}
+
+	return problems
+}
+
 // configWarnings covers certificates, policies and flags.
 func (v view) configWarnings() (problems problemList) {
+	problems = v.expiryWarnings()
+
 	var expiries []int64
 	for _, m := range v.members {
 		if m.Reachable && m.CertificateExpiresUnixMs != 0 {

@@ -40,11 +40,10 @@ type series map[string]string
 
 // healthyMember is one of the two members of a healthy cluster.
 var healthyMember = series{
-	`up{}`:               "1x200",
-	`coordd_can_renew{}`: "1x200",
-	`coordd_can_grant{}`: "1x200",
-	`coordd_voters{}`:    "2x200",
-	`coordd_certificate_expiry_timestamp_seconds{}`: "2592000x200",
+	`up{}`:                                              "1x200",
+	`coordd_can_renew{}`:                                "1x200",
+	`coordd_can_grant{}`:                                "1x200",
+	`coordd_voters{}`:                                   "2x200",
 	`coordd_synced{}`:                                   "1x200",
 	`coordd_policy_healthy{}`:                           "1x200",
 	`coordd_short_of_cpu{}`:                             "0x200",
@@ -85,6 +84,12 @@ var healthyMember = series{
 	`coordd_job_overdue{lease="other"}`: "0x200",
 	`coordd_job_last_success_timestamp_seconds{lease="other"}`: "0+60x200",
 }
+
+// expiringMetric has series only while a certificate expires soon.
+const (
+	expiringMetric = "coordd_expiring_certificate_timestamp_seconds"
+	expiringClient = expiringMetric + `{kind="client",name="billing"}`
+)
 
 const (
 	jobsCurrent = `coordd_jobs_current{}`
@@ -205,8 +210,8 @@ func TestAlerts(t *testing.T) {
 		{fire: "DataDirUnusable", one: series{`coordd_data_dir_usable{}`: falls}},
 		{fire: "ShortOfCPU", one: series{`coordd_short_of_cpu{}`: strings.Repeat("1 0 ", 20)}},
 		{fire: "LongTTL", at: "61m", both: series{`coordd_ttl_ceiling_seconds{}`: "300x200"}},
-		{name: "no TLS", both: series{`coordd_certificate_expiry_timestamp_seconds{}`: "0x200"}},
-		{fire: "CertificateExpiring", one: series{`coordd_certificate_expiry_timestamp_seconds{}`: "86400x200"}},
+		{name: "renewed certificate", both: series{expiringClient: "86400x14 stale"}},
+		{fire: "CertificateExpiring", one: series{expiringClient: "86400x200"}},
 		{name: "short issuer outage", one: series{`coordd_policy_healthy{}`: "1x14 0x200"}},
 		{fire: "PolicyUnhealthy", one: series{`coordd_policy_healthy{}`: falls}},
 		{fire: "NotSynced", one: series{`coordd_synced{}`: "0x200"}},
@@ -321,7 +326,7 @@ func TestAlertAndDashboardQueries(t *testing.T) {
 		for _, m := range selector.FindAllStringSubmatch(strings.Join(queries, "\n"), -1) {
 			for reason := range strings.SplitSeq(m[2], "|") {
 				pattern := `(?m)^` + m[1] + `[ {].*` + reason
-				if m[1] != "coordd_cluster" && !regexp.MustCompile(pattern).Match(body) &&
+				if m[1] != "coordd_cluster" && m[1] != expiringMetric && !regexp.MustCompile(pattern).Match(body) &&
 					!slices.Contains(missing, pattern) {
 					missing = append(missing, pattern)
 				}

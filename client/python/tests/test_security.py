@@ -161,6 +161,18 @@ def test_certificate_is_read_again(member: Member, tmp_path: Path) -> None:
     use(client, "jobs/cert")
 
 
+def test_ca_is_read_again(member: Member, tmp_path: Path) -> None:
+    ca = Path(shutil.copy(member.certs / "other/ca.pem", tmp_path))
+    client = member.client(ca=ca, **member.pair("job"))
+    pytest.raises(coordd.AccessDenied, use, client, "jobs/ca")
+
+    shutil.copy(member.certs / "ca.pem", ca)
+    use(client, "jobs/ca")
+
+    ca.write_text("damaged")
+    use(client, "jobs/ca")
+
+
 def test_lease_survives_a_late_token(
     member: Member, tmp_path: Path, advance: Callable[[float], None]
 ) -> None:

@@ -29,11 +29,13 @@ import (
 type Gate struct {
 	// Total is the number of connections that the rules' quotas divide. Certified returns the quota of a
 	// certificate, and whether it has any rights. Secret returns the cluster's key for reconnect tickets,
-	// or nil. They must not change after the first connection.
-	Total     int
-	Certified func([][]*x509.Certificate) (_ *leases.Quota, known bool)
-	Secret    func() []byte
-	Clients   ClientLimit
+	// or nil. OnCertified, if set, is called once for each of CertifiedConns, and must not block. They must
+	// not change after the first connection.
+	Total       int
+	Certified   func([][]*x509.Certificate) (_ *leases.Quota, known bool)
+	Secret      func() []byte
+	OnCertified func(CertifiedConn)
+	Clients     ClientLimit
 
 	limit        int
 	checkRevoked func(*x509.Certificate) error
@@ -44,10 +46,11 @@ type Gate struct {
 	busyRules    *fairQueue      // for rules: reads beyond freeBytes or before a token, and pages
 	memory       memoryGuard
 
-	mu      sync.Mutex // guards the fields below
-	pending map[*gatedConn]struct{}
-	certs   map[*gatedConn]*x509.Certificate // of the other side
-	evicted uint64
+	mu        sync.Mutex // guards the fields below
+	pending   map[*gatedConn]struct{}
+	certs     map[*gatedConn]*x509.Certificate // of the other side
+	certified map[*gatedConn]CertifiedConn
+	evicted   uint64
 
 	trusted atomic.Int64 // open connections that are authenticated
 }
@@ -61,6 +64,7 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 		Certified:    func([][]*x509.Certificate) (*leases.Quota, bool) { return nil, true },
 		pending:      map[*gatedConn]struct{}{},
 		certs:        map[*gatedConn]*x509.Certificate{},
+		certified:    map[*gatedConn]CertifiedConn{},
 		Clients: ClientLimit{
 			here:      map[*gatedConn]struct{}{},
 			byRule:    RuleClients{},
@@ -110,6 +114,36 @@ func (g *Gate) CloseIf(match func(*x509.Certificate) bool) (closed int) {
 		}
 	}
 	return closed
+}
+
+// CertifiedConn is an accepted connection whose certificate has rights.
+type CertifiedConn struct {
+	Chains [][]*x509.Certificate // verified
+	Source string                // the remote host, or its /64 network for IPv6
+	Opened time.Time
+}
+
+// CertifiedConns returns those that are open.
+func (g *Gate) CertifiedConns() []CertifiedConn {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	return slices.Collect(maps.Values(g.certified))
+}
+
+func (g *Gate) addCertified(c *gatedConn, chains [][]*x509.Certificate) {
+	conn := CertifiedConn{Chains: chains, Source: c.source, Opened: c.opened}
+
+	g.mu.Lock()
+	_, repeated := g.certified[c] // HTTP verifies each request
+	if !c.closed.Load() {
+		g.certified[c] = conn
+	}
+	g.mu.Unlock()
+
+	if !repeated && g.OnCertified != nil {
+		g.OnCertified(conn)
+	}
 }
 
 // Stats returns the number of unauthenticated connections, and how many were closed to make room.
@@ -162,7 +196,8 @@ func Verified(local net.Addr, chains [][]*x509.Certificate) error {
 		return nil
 	}
 	c, g := a.conn, a.conn.gate
-	if quota, known := g.Certified(chains); known {
+	quota, known := g.Certified(chains)
+	if known {
 		Authenticated(local, quota)
 	}
 	g.mu.Lock()
@@ -170,11 +205,15 @@ func Verified(local net.Addr, chains [][]*x509.Certificate) error {
 		g.certs[c] = chains[0][0] // before the check, or a concurrent CloseRevoked could miss it
 	}
 	g.mu.Unlock()
-	err := g.checkRevoked(chains[0][0])
-	if err != nil {
+	if err := g.checkRevoked(chains[0][0]); err != nil {
 		c.Close()
+		return err
 	}
-	return err
+
+	if accepted := c.source != ""; known && accepted {
+		g.addCertified(c, chains)
+	}
+	return nil
 }
 
 func (g *Gate) remove(c *gatedConn) {
@@ -182,6 +221,7 @@ func (g *Gate) remove(c *gatedConn) {
 	defer g.mu.Unlock()
 	delete(g.pending, c)
 	delete(g.certs, c)
+	delete(g.certified, c)
 	c.quota.Add(leases.CountConnections, -1)
 	c.quota = nil
 	if c.authenticated.Swap(false) {

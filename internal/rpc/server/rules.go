@@ -168,12 +168,19 @@ func (c call) filter(resp any) (send bool) {
 					q.Rule = ""
 				}
 			}
+			if hidden("") {
+				cluster.ExpiringCertificates = slices.DeleteFunc(cluster.ExpiringCertificates, c.isOtherClient)
+			}
 			if r.Verdict != nil && hidden("") { // its text names blocked domains and rules
 				r.Verdict = verdict.Assess(cluster)
 			}
 		}
 	}
 	return true
+}
+
+func (c call) isOtherClient(cert *coorddv1.ExpiringCertificate) bool {
+	return cert.Kind == "client" && c.Subject != "cert:"+cert.Name
 }
 
 // readablePages builds one page of a list from the parts of prefix that c may read. It calls list for

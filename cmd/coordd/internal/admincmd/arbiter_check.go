@@ -107,6 +107,14 @@ func (v *ReportView) addVotes(ctx context.Context, set *replicated.Store) bool {
 		if i >= len(v.Stores) || v.Stores[i].Reads > 0 || h.Unused { // otherwise it repeats the read's error
 			v.add(h.Store, rateVote(h))
 		}
+
+		switch {
+		case h.Unused:
+			v.Unused = append(v.Unused, h.Store)
+		case i >= len(v.Stores):
+			v.Unlisted = append(v.Unlisted, h.Store)
+		}
+
 		if !h.Unused {
 			members++
 			if h.Reachable {
@@ -134,8 +142,11 @@ func checkRegisters(ctx context.Context, set arbiter.Store) check.Finding {
 	return check.Pass(name, "the root register and %d shards are intact", root.Params.Shards.Count)
 }
 
+// VoteCheck names the check of whether a store takes part in the arbiter.
+const VoteCheck = "vote"
+
 func rateVote(h arbiter.Health) check.Finding {
-	const name = "vote"
+	const name = VoteCheck
 	switch {
 	case h.Unused:
 		return check.Warn(name, "unused: %v", h.Err)
@@ -166,6 +177,10 @@ type ReportView struct {
 	Result check.Severity `json:"result"`
 	Stores []checkedStore `json:"stores"`
 	Checks []findingView  `json:"checks"`
+
+	// Unused names the listed stores that are not part of the arbiter, and Unlisted the reverse.
+	Unused   []string `json:"-"`
+	Unlisted []string `json:"-"`
 }
 
 type checkedStore struct {

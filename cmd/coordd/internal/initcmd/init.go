@@ -108,6 +108,7 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 		return v, err
 	}
 
+	var change storeChange
 	if ids.ArbiterID == "" {
 		info, err := initStores(ctx, s, progress, v.warn)
 		if err != nil {
@@ -115,14 +116,13 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 		} else if ids, err = o.dir.create(info, s.ephemeral); err != nil {
 			return v, err
 		}
-	} else { // failures are only warnings, so that an outage cannot block a renewal
-		fmt.Fprintln(progress, "Checking the stores.")
-		for _, c := range admincmd.CheckStores(ctx, s.stores, ids.ArbiterID).Checks {
-			if c.Result != check.OK {
-				v.warn("%s: %s: %s", cmp.Or(c.Store, "the arbiter"), c.Name, c.Detail)
-			}
-		}
+	} else {
+		change = checkStores(ctx, s, ids.ArbiterID, progress, v.warn)
 	}
+	ids.Stores = s.storeURLs(ids.Stores)
+	v.Advice = change.advice(s, ids.Stores, o.dir)
+	v.StoresDiffer = len(v.Advice) > 0
+
 	v.Dir, v.ArbiterID, v.ClusterID, v.Survival = string(o.dir), ids.ArbiterID, ids.ClusterID, survival(s)
 	v.Ephemeral = s.ephemeral
 
@@ -219,15 +219,16 @@ func survival(s spec) *coorddv1.Survival {
 
 // view is the output of init.
 type view struct {
-	Dir       string             `json:"dir"`
-	ArbiterID string             `json:"arbiter_id"`
-	ClusterID string             `json:"cluster_id"`
-	Ephemeral bool               `json:"ephemeral"`
-	Survival  *coorddv1.Survival `json:"survival"`
-	Warnings  []string           `json:"warnings,omitempty"`
-	Advice    []string           `json:"advice,omitempty"` // what to do besides copying the directories
-	Members   []directory        `json:"members"`
-	Clients   []directory        `json:"clients,omitempty"`
+	Dir          string             `json:"dir"`
+	ArbiterID    string             `json:"arbiter_id"`
+	ClusterID    string             `json:"cluster_id"`
+	Ephemeral    bool               `json:"ephemeral"`
+	Survival     *coorddv1.Survival `json:"survival"`
+	Warnings     []string           `json:"warnings,omitempty"`
+	Advice       []string           `json:"advice,omitempty"`        // what to do besides copying the directories
+	StoresDiffer bool               `json:"stores_differ,omitempty"` // Survival holds only after the commands in Advice
+	Members      []directory        `json:"members"`
+	Clients      []directory        `json:"clients,omitempty"`
 }
 
 func (v *view) warn(format string, args ...any) {
@@ -243,7 +244,11 @@ func (v view) WriteText(w io.Writer) {
 	if v.Ephemeral {
 		layout = "With two replicas of each member, this layout"
 	}
-	fmt.Fprintf(w, "\n%s %s.\n", layout, health.DescribeSurvival(v.Survival))
+	var condition string
+	if v.StoresDiffer {
+		condition = ", but only once you have changed the stores as described below"
+	}
+	fmt.Fprintf(w, "\n%s %s%s.\n", layout, health.DescribeSurvival(v.Survival), condition)
 	fmt.Fprintf(w, "Back up %s and keep it private: it has the CA's key and the cluster's IDs.\n\n", v.Dir)
 	cli.WriteTable(w, "COPY\tTO\tTHEN", slices.Concat(v.Members, v.Clients), func(d directory) []string {
 		host, _, _ := flagset.SplitAddress(d.Address) // empty for a client

@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/coordd/coordd/arbiter/check"
+	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/servecmd"
 	"github.com/coordd/coordd/internal/config/configfile"
@@ -66,7 +67,7 @@ func (f *fixture) must(err error) {
 func (f *fixture) coordd(args string) (code int, stdout, stderr string) {
 	f.must(os.WriteFile("c.yaml", []byte(f.text), 0o600))
 	var out, log strings.Builder
-	root := cli.Setup(cli.Group(&cobra.Command{Use: "coordd"}, NewInit(), servecmd.NewServe()))
+	root := cli.Setup(cli.Group(&cobra.Command{Use: "coordd"}, NewInit(), servecmd.NewServe(), admincmd.NewArbiter()))
 	code = cli.Execute(f.Context(), root, strings.Fields(args), nil, &out, &log)
 	return code, out.String(), log.String()
 }
@@ -339,6 +340,37 @@ func TestRotateCA(t *testing.T) {
 	f.must(os.Rename("c/ca", "c/ca.previous"))
 	if v := f.init(""); !strings.Contains(fmt.Sprint(v.Advice), "--rotate-ca finish") {
 		t.Errorf("after an interrupted switch: got the advice %q", v.Advice)
+	}
+}
+
+func TestReplacedStoreGetsCommands(t *testing.T) {
+	f := newFixture(t)
+	store := func(table string) string {
+		server := httptest.NewServer(fakedynamo.New(table))
+		t.Cleanup(server.Close)
+		return "dynamodb://" + table + "?region=local&endpoint=" + server.URL
+	}
+	old, replacement := store("old"), store("new")
+
+	f.edit("clients:", "- "+store("kept")+"\n- "+old+"\nclients:")
+	f.init("")
+	f.edit(old, replacement)
+	f.init("") // the old URL must outlast a run
+
+	v := f.init("")
+	want := "\n  cd 'c/members/a'\n  coordd arbiter remove '" + old + "' --config coordd.yaml" +
+		"\n  coordd arbiter add '" + replacement + "' --config coordd.yaml"
+	if len(v.Advice) != 1 || !strings.HasSuffix(v.Advice[0], want) {
+		t.Fatalf("got the advice %q, want %q", v.Advice, want)
+	}
+
+	for _, args := range []string{"remove " + old, "add " + replacement} {
+		if code, _, stderr := f.coordd("arbiter " + args + " --yes --config c/members/a/coordd.yaml"); code != 0 {
+			t.Fatalf("%s: %s", args, stderr)
+		}
+	}
+	if v := f.init(""); len(v.Advice) > 0 {
+		t.Errorf("after the change: got the advice %q", v.Advice)
 	}
 }
 

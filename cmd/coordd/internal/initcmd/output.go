@@ -34,14 +34,15 @@ var memberFiles = []string{configFile, policyFile, "ca.pem", "member.pem", "memb
 
 // state records the arbiter that the first run initialized.
 type state struct {
-	ArbiterID      string        `yaml:"arbiter-id"`
-	ClusterID      string        `yaml:"cluster-id"`
-	Lease          time.Duration `yaml:"authority-lease"`
-	MinGracePeriod time.Duration `yaml:"min-grace-period"`
-	Shards         uint32        `yaml:"shards"`
-	ShardBytes     uint32        `yaml:"shard-bytes"`
-	Ephemeral      *bool         `yaml:"ephemeral"` // nil if unknown
-	Holders        []string      `yaml:"holders"`   // of keys at the last run; see spec.holders
+	ArbiterID      string            `yaml:"arbiter-id"`
+	ClusterID      string            `yaml:"cluster-id"`
+	Lease          time.Duration     `yaml:"authority-lease"`
+	MinGracePeriod time.Duration     `yaml:"min-grace-period"`
+	Shards         uint32            `yaml:"shards"`
+	ShardBytes     uint32            `yaml:"shard-bytes"`
+	Ephemeral      *bool             `yaml:"ephemeral"` // nil if unknown
+	Holders        []string          `yaml:"holders"`   // of keys at the last run; see spec.holders
+	Stores         map[string]string `yaml:"stores"`    // the URL of each store that was ever listed, by name
 }
 
 // allows returns a *leases.InvalidError if a setting differs from the arbiter's.

@@ -4624,8 +4624,11 @@ type ClusterStatus struct {
 	OtherFullQuotas   []*QuotaUse            `protobuf:"bytes,21,rep,name=other_full_quotas,json=otherFullQuotas,proto3" json:"other_full_quotas,omitempty"` // up to 15 further ones that are almost full, fullest first
 	Unjoined          []*Member              `protobuf:"bytes,22,rep,name=unjoined,proto3" json:"unjoined,omitempty"`                                        // nodes that reach the arbiter but cannot join; note has the cause
 	FeatureLevel      uint32                 `protobuf:"varint,30,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`           // selects the protocols and formats that this node uses
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// This node's certificate or CA, and those of up to 16 clients of any member. A caller that may not
+	// read all names sees no other client.
+	ExpiringCertificates []*ExpiringCertificate `protobuf:"bytes,31,rep,name=expiring_certificates,json=expiringCertificates,proto3" json:"expiring_certificates,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *ClusterStatus) Reset() {
@@ -4819,6 +4822,82 @@ func (x *ClusterStatus) GetFeatureLevel() uint32 {
 	return 0
 }
 
+func (x *ClusterStatus) GetExpiringCertificates() []*ExpiringCertificate {
+	if x != nil {
+		return x.ExpiringCertificates
+	}
+	return nil
+}
+
+// ExpiringCertificate is in use, and has expired or will within 30 days and a quarter of its lifetime.
+type ExpiringCertificate struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`   // client, member or ca
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`   // its common name
+	Hosts         []string               `protobuf:"bytes,3,rep,name=hosts,proto3" json:"hosts,omitempty"` // from which a client has connected with it
+	ExpiresUnixMs int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExpiringCertificate) Reset() {
+	*x = ExpiringCertificate{}
+	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExpiringCertificate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExpiringCertificate) ProtoMessage() {}
+
+func (x *ExpiringCertificate) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExpiringCertificate.ProtoReflect.Descriptor instead.
+func (*ExpiringCertificate) Descriptor() ([]byte, []int) {
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{64}
+}
+
+func (x *ExpiringCertificate) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *ExpiringCertificate) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ExpiringCertificate) GetHosts() []string {
+	if x != nil {
+		return x.Hosts
+	}
+	return nil
+}
+
+func (x *ExpiringCertificate) GetExpiresUnixMs() int64 {
+	if x != nil {
+		return x.ExpiresUnixMs
+	}
+	return 0
+}
+
 // QuotaUse is how much of a shared resource the names of one policy rule use, or all clients.
 type QuotaUse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4833,7 +4912,7 @@ type QuotaUse struct {
 
 func (x *QuotaUse) Reset() {
 	*x = QuotaUse{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4845,7 +4924,7 @@ func (x *QuotaUse) String() string {
 func (*QuotaUse) ProtoMessage() {}
 
 func (x *QuotaUse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4858,7 +4937,7 @@ func (x *QuotaUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaUse.ProtoReflect.Descriptor instead.
 func (*QuotaUse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{64}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *QuotaUse) GetRule() string {
@@ -4911,7 +4990,7 @@ type Domain struct {
 
 func (x *Domain) Reset() {
 	*x = Domain{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4923,7 +5002,7 @@ func (x *Domain) String() string {
 func (*Domain) ProtoMessage() {}
 
 func (x *Domain) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4936,7 +5015,7 @@ func (x *Domain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Domain.ProtoReflect.Descriptor instead.
 func (*Domain) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{65}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *Domain) GetName() string {
@@ -5001,7 +5080,7 @@ type JobState struct {
 
 func (x *JobState) Reset() {
 	*x = JobState{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5013,7 +5092,7 @@ func (x *JobState) String() string {
 func (*JobState) ProtoMessage() {}
 
 func (x *JobState) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5026,7 +5105,7 @@ func (x *JobState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobState.ProtoReflect.Descriptor instead.
 func (*JobState) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{66}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *JobState) GetCheckpoints() uint64 {
@@ -5144,7 +5223,7 @@ type Authority struct {
 
 func (x *Authority) Reset() {
 	*x = Authority{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5156,7 +5235,7 @@ func (x *Authority) String() string {
 func (*Authority) ProtoMessage() {}
 
 func (x *Authority) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5169,7 +5248,7 @@ func (x *Authority) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Authority.ProtoReflect.Descriptor instead.
 func (*Authority) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{67}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *Authority) GetMode() string {
@@ -5394,7 +5473,7 @@ type ArbiterHealth struct {
 
 func (x *ArbiterHealth) Reset() {
 	*x = ArbiterHealth{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5406,7 +5485,7 @@ func (x *ArbiterHealth) String() string {
 func (*ArbiterHealth) ProtoMessage() {}
 
 func (x *ArbiterHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5419,7 +5498,7 @@ func (x *ArbiterHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArbiterHealth.ProtoReflect.Descriptor instead.
 func (*ArbiterHealth) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{68}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ArbiterHealth) GetStore() string {
@@ -5504,7 +5583,7 @@ type Shards struct {
 
 func (x *Shards) Reset() {
 	*x = Shards{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5516,7 +5595,7 @@ func (x *Shards) String() string {
 func (*Shards) ProtoMessage() {}
 
 func (x *Shards) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5529,7 +5608,7 @@ func (x *Shards) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shards.ProtoReflect.Descriptor instead.
 func (*Shards) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{69}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *Shards) GetCount() uint32 {
@@ -5574,7 +5653,7 @@ type AuthorityChange struct {
 
 func (x *AuthorityChange) Reset() {
 	*x = AuthorityChange{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5586,7 +5665,7 @@ func (x *AuthorityChange) String() string {
 func (*AuthorityChange) ProtoMessage() {}
 
 func (x *AuthorityChange) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5599,7 +5678,7 @@ func (x *AuthorityChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuthorityChange.ProtoReflect.Descriptor instead.
 func (*AuthorityChange) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{70}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *AuthorityChange) GetEpoch() uint32 {
@@ -5674,7 +5753,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[71]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5686,7 +5765,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[71]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5699,7 +5778,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{71}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *Member) GetName() string {
@@ -5924,7 +6003,7 @@ type LeaseStatus struct {
 
 func (x *LeaseStatus) Reset() {
 	*x = LeaseStatus{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[72]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5936,7 +6015,7 @@ func (x *LeaseStatus) String() string {
 func (*LeaseStatus) ProtoMessage() {}
 
 func (x *LeaseStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[72]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5949,7 +6028,7 @@ func (x *LeaseStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseStatus.ProtoReflect.Descriptor instead.
 func (*LeaseStatus) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{72}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *LeaseStatus) GetName() string {
@@ -6348,7 +6427,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04hint\x18\x05 \x01(\tR\x04hint\"<\n" +
 	"\aProblem\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x1b\n" +
-	"\tnext_step\x18\x02 \x01(\tR\bnextStep\"\xcd\x06\n" +
+	"\tnext_step\x18\x02 \x01(\tR\bnextStep\"\xa2\a\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
@@ -6374,8 +6453,14 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\rfullest_quota\x18\x14 \x01(\v2\x13.coordd.v1.QuotaUseH\x00R\ffullestQuota\x88\x01\x01\x12?\n" +
 	"\x11other_full_quotas\x18\x15 \x03(\v2\x13.coordd.v1.QuotaUseR\x0fotherFullQuotas\x12-\n" +
 	"\bunjoined\x18\x16 \x03(\v2\x11.coordd.v1.MemberR\bunjoined\x12#\n" +
-	"\rfeature_level\x18\x1e \x01(\rR\ffeatureLevelB\x10\n" +
-	"\x0e_fullest_quota\"x\n" +
+	"\rfeature_level\x18\x1e \x01(\rR\ffeatureLevel\x12S\n" +
+	"\x15expiring_certificates\x18\x1f \x03(\v2\x1e.coordd.v1.ExpiringCertificateR\x14expiringCertificatesB\x10\n" +
+	"\x0e_fullest_quota\"{\n" +
+	"\x13ExpiringCertificate\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
+	"\x05hosts\x18\x03 \x03(\tR\x05hosts\x12&\n" +
+	"\x0fexpires_unix_ms\x18\x04 \x01(\x03R\rexpiresUnixMs\"x\n" +
 	"\bQuotaUse\x12\x12\n" +
 	"\x04rule\x18\x01 \x01(\tR\x04rule\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\tR\bresource\x12\x12\n" +
@@ -6597,92 +6682,93 @@ func file_coordd_v1_coordd_proto_rawDescGZIP() []byte {
 }
 
 var file_coordd_v1_coordd_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 74)
+var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
 var file_coordd_v1_coordd_proto_goTypes = []any{
-	(TokenState)(0),          // 0: coordd.v1.TokenState
-	(ChangeKind)(0),          // 1: coordd.v1.ChangeKind
-	(Code)(0),                // 2: coordd.v1.Code
-	(EndReason)(0),           // 3: coordd.v1.EndReason
-	(*AcquireRequest)(nil),   // 4: coordd.v1.AcquireRequest
-	(*AcquireResponse)(nil),  // 5: coordd.v1.AcquireResponse
-	(*WithdrawRequest)(nil),  // 6: coordd.v1.WithdrawRequest
-	(*WithdrawResponse)(nil), // 7: coordd.v1.WithdrawResponse
-	(*RenewRequest)(nil),     // 8: coordd.v1.RenewRequest
-	(*RenewResponse)(nil),    // 9: coordd.v1.RenewResponse
-	(*ReclaimRequest)(nil),   // 10: coordd.v1.ReclaimRequest
-	(*ReclaimResponse)(nil),  // 11: coordd.v1.ReclaimResponse
-	(*ReleaseRequest)(nil),   // 12: coordd.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),  // 13: coordd.v1.ReleaseResponse
-	(*TransferRequest)(nil),  // 14: coordd.v1.TransferRequest
-	(*TransferResponse)(nil), // 15: coordd.v1.TransferResponse
-	(*GetRequest)(nil),       // 16: coordd.v1.GetRequest
-	(*GetResponse)(nil),      // 17: coordd.v1.GetResponse
-	(*ListRequest)(nil),      // 18: coordd.v1.ListRequest
-	(*ListResponse)(nil),     // 19: coordd.v1.ListResponse
-	(*QueueRequest)(nil),     // 20: coordd.v1.QueueRequest
-	(*QueueResponse)(nil),    // 21: coordd.v1.QueueResponse
-	(*Waiter)(nil),           // 22: coordd.v1.Waiter
-	(*CheckRequest)(nil),     // 23: coordd.v1.CheckRequest
-	(*CheckResponse)(nil),    // 24: coordd.v1.CheckResponse
-	(*WatchRequest)(nil),     // 25: coordd.v1.WatchRequest
-	(*WatchResponse)(nil),    // 26: coordd.v1.WatchResponse
-	(*Change)(nil),           // 27: coordd.v1.Change
-	(*SessionRequest)(nil),   // 28: coordd.v1.SessionRequest
-	(*SessionResponse)(nil),  // 29: coordd.v1.SessionResponse
-	(*Open)(nil),             // 30: coordd.v1.Open
-	(*Opened)(nil),           // 31: coordd.v1.Opened
-	(*Call)(nil),             // 32: coordd.v1.Call
-	(*Reply)(nil),            // 33: coordd.v1.Reply
-	(*Owner)(nil),            // 34: coordd.v1.Owner
-	(*Acquire)(nil),          // 35: coordd.v1.Acquire
-	(*Withdraw)(nil),         // 36: coordd.v1.Withdraw
-	(*LeaseRef)(nil),         // 37: coordd.v1.LeaseRef
-	(*Renew)(nil),            // 38: coordd.v1.Renew
-	(*Reclaim)(nil),          // 39: coordd.v1.Reclaim
-	(*ReclaimLease)(nil),     // 40: coordd.v1.ReclaimLease
-	(*Release)(nil),          // 41: coordd.v1.Release
-	(*Transfer)(nil),         // 42: coordd.v1.Transfer
-	(*Granted)(nil),          // 43: coordd.v1.Granted
-	(*Event)(nil),            // 44: coordd.v1.Event
-	(*Queued)(nil),           // 45: coordd.v1.Queued
-	(*Ended)(nil),            // 46: coordd.v1.Ended
-	(*Status)(nil),           // 47: coordd.v1.Status
-	(*Stale)(nil),            // 48: coordd.v1.Stale
-	(*Unconfirmed)(nil),      // 49: coordd.v1.Unconfirmed
-	(*Incomplete)(nil),       // 50: coordd.v1.Incomplete
-	(*Behind)(nil),           // 51: coordd.v1.Behind
-	(*HeldBy)(nil),           // 52: coordd.v1.HeldBy
-	(*NotHeld)(nil),          // 53: coordd.v1.NotHeld
-	(*NotLeader)(nil),        // 54: coordd.v1.NotLeader
-	(*WrongCluster)(nil),     // 55: coordd.v1.WrongCluster
-	(*Invalid)(nil),          // 56: coordd.v1.Invalid
-	(*Exhausted)(nil),        // 57: coordd.v1.Exhausted
-	(*Ceiling)(nil),          // 58: coordd.v1.Ceiling
-	(*Grace)(nil),            // 59: coordd.v1.Grace
-	(*Missed)(nil),           // 60: coordd.v1.Missed
-	(*Position)(nil),         // 61: coordd.v1.Position
-	(*StatusRequest)(nil),    // 62: coordd.v1.StatusRequest
-	(*StatusResponse)(nil),   // 63: coordd.v1.StatusResponse
-	(*Verdict)(nil),          // 64: coordd.v1.Verdict
-	(*Survival)(nil),         // 65: coordd.v1.Survival
-	(*Problem)(nil),          // 66: coordd.v1.Problem
-	(*ClusterStatus)(nil),    // 67: coordd.v1.ClusterStatus
-	(*QuotaUse)(nil),         // 68: coordd.v1.QuotaUse
-	(*Domain)(nil),           // 69: coordd.v1.Domain
-	(*JobState)(nil),         // 70: coordd.v1.JobState
-	(*Authority)(nil),        // 71: coordd.v1.Authority
-	(*ArbiterHealth)(nil),    // 72: coordd.v1.ArbiterHealth
-	(*Shards)(nil),           // 73: coordd.v1.Shards
-	(*AuthorityChange)(nil),  // 74: coordd.v1.AuthorityChange
-	(*Member)(nil),           // 75: coordd.v1.Member
-	(*LeaseStatus)(nil),      // 76: coordd.v1.LeaseStatus
-	nil,                      // 77: coordd.v1.Member.SettingsEntry
+	(TokenState)(0),             // 0: coordd.v1.TokenState
+	(ChangeKind)(0),             // 1: coordd.v1.ChangeKind
+	(Code)(0),                   // 2: coordd.v1.Code
+	(EndReason)(0),              // 3: coordd.v1.EndReason
+	(*AcquireRequest)(nil),      // 4: coordd.v1.AcquireRequest
+	(*AcquireResponse)(nil),     // 5: coordd.v1.AcquireResponse
+	(*WithdrawRequest)(nil),     // 6: coordd.v1.WithdrawRequest
+	(*WithdrawResponse)(nil),    // 7: coordd.v1.WithdrawResponse
+	(*RenewRequest)(nil),        // 8: coordd.v1.RenewRequest
+	(*RenewResponse)(nil),       // 9: coordd.v1.RenewResponse
+	(*ReclaimRequest)(nil),      // 10: coordd.v1.ReclaimRequest
+	(*ReclaimResponse)(nil),     // 11: coordd.v1.ReclaimResponse
+	(*ReleaseRequest)(nil),      // 12: coordd.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),     // 13: coordd.v1.ReleaseResponse
+	(*TransferRequest)(nil),     // 14: coordd.v1.TransferRequest
+	(*TransferResponse)(nil),    // 15: coordd.v1.TransferResponse
+	(*GetRequest)(nil),          // 16: coordd.v1.GetRequest
+	(*GetResponse)(nil),         // 17: coordd.v1.GetResponse
+	(*ListRequest)(nil),         // 18: coordd.v1.ListRequest
+	(*ListResponse)(nil),        // 19: coordd.v1.ListResponse
+	(*QueueRequest)(nil),        // 20: coordd.v1.QueueRequest
+	(*QueueResponse)(nil),       // 21: coordd.v1.QueueResponse
+	(*Waiter)(nil),              // 22: coordd.v1.Waiter
+	(*CheckRequest)(nil),        // 23: coordd.v1.CheckRequest
+	(*CheckResponse)(nil),       // 24: coordd.v1.CheckResponse
+	(*WatchRequest)(nil),        // 25: coordd.v1.WatchRequest
+	(*WatchResponse)(nil),       // 26: coordd.v1.WatchResponse
+	(*Change)(nil),              // 27: coordd.v1.Change
+	(*SessionRequest)(nil),      // 28: coordd.v1.SessionRequest
+	(*SessionResponse)(nil),     // 29: coordd.v1.SessionResponse
+	(*Open)(nil),                // 30: coordd.v1.Open
+	(*Opened)(nil),              // 31: coordd.v1.Opened
+	(*Call)(nil),                // 32: coordd.v1.Call
+	(*Reply)(nil),               // 33: coordd.v1.Reply
+	(*Owner)(nil),               // 34: coordd.v1.Owner
+	(*Acquire)(nil),             // 35: coordd.v1.Acquire
+	(*Withdraw)(nil),            // 36: coordd.v1.Withdraw
+	(*LeaseRef)(nil),            // 37: coordd.v1.LeaseRef
+	(*Renew)(nil),               // 38: coordd.v1.Renew
+	(*Reclaim)(nil),             // 39: coordd.v1.Reclaim
+	(*ReclaimLease)(nil),        // 40: coordd.v1.ReclaimLease
+	(*Release)(nil),             // 41: coordd.v1.Release
+	(*Transfer)(nil),            // 42: coordd.v1.Transfer
+	(*Granted)(nil),             // 43: coordd.v1.Granted
+	(*Event)(nil),               // 44: coordd.v1.Event
+	(*Queued)(nil),              // 45: coordd.v1.Queued
+	(*Ended)(nil),               // 46: coordd.v1.Ended
+	(*Status)(nil),              // 47: coordd.v1.Status
+	(*Stale)(nil),               // 48: coordd.v1.Stale
+	(*Unconfirmed)(nil),         // 49: coordd.v1.Unconfirmed
+	(*Incomplete)(nil),          // 50: coordd.v1.Incomplete
+	(*Behind)(nil),              // 51: coordd.v1.Behind
+	(*HeldBy)(nil),              // 52: coordd.v1.HeldBy
+	(*NotHeld)(nil),             // 53: coordd.v1.NotHeld
+	(*NotLeader)(nil),           // 54: coordd.v1.NotLeader
+	(*WrongCluster)(nil),        // 55: coordd.v1.WrongCluster
+	(*Invalid)(nil),             // 56: coordd.v1.Invalid
+	(*Exhausted)(nil),           // 57: coordd.v1.Exhausted
+	(*Ceiling)(nil),             // 58: coordd.v1.Ceiling
+	(*Grace)(nil),               // 59: coordd.v1.Grace
+	(*Missed)(nil),              // 60: coordd.v1.Missed
+	(*Position)(nil),            // 61: coordd.v1.Position
+	(*StatusRequest)(nil),       // 62: coordd.v1.StatusRequest
+	(*StatusResponse)(nil),      // 63: coordd.v1.StatusResponse
+	(*Verdict)(nil),             // 64: coordd.v1.Verdict
+	(*Survival)(nil),            // 65: coordd.v1.Survival
+	(*Problem)(nil),             // 66: coordd.v1.Problem
+	(*ClusterStatus)(nil),       // 67: coordd.v1.ClusterStatus
+	(*ExpiringCertificate)(nil), // 68: coordd.v1.ExpiringCertificate
+	(*QuotaUse)(nil),            // 69: coordd.v1.QuotaUse
+	(*Domain)(nil),              // 70: coordd.v1.Domain
+	(*JobState)(nil),            // 71: coordd.v1.JobState
+	(*Authority)(nil),           // 72: coordd.v1.Authority
+	(*ArbiterHealth)(nil),       // 73: coordd.v1.ArbiterHealth
+	(*Shards)(nil),              // 74: coordd.v1.Shards
+	(*AuthorityChange)(nil),     // 75: coordd.v1.AuthorityChange
+	(*Member)(nil),              // 76: coordd.v1.Member
+	(*LeaseStatus)(nil),         // 77: coordd.v1.LeaseStatus
+	nil,                         // 78: coordd.v1.Member.SettingsEntry
 }
 var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	34, // 0: coordd.v1.AcquireRequest.owner:type_name -> coordd.v1.Owner
 	34, // 1: coordd.v1.ReclaimRequest.owner:type_name -> coordd.v1.Owner
-	76, // 2: coordd.v1.GetResponse.lease:type_name -> coordd.v1.LeaseStatus
-	76, // 3: coordd.v1.ListResponse.leases:type_name -> coordd.v1.LeaseStatus
+	77, // 2: coordd.v1.GetResponse.lease:type_name -> coordd.v1.LeaseStatus
+	77, // 3: coordd.v1.ListResponse.leases:type_name -> coordd.v1.LeaseStatus
 	22, // 4: coordd.v1.QueueResponse.waiters:type_name -> coordd.v1.Waiter
 	34, // 5: coordd.v1.Waiter.owner:type_name -> coordd.v1.Owner
 	0,  // 6: coordd.v1.CheckResponse.token_state:type_name -> coordd.v1.TokenState
@@ -6738,55 +6824,56 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	61, // 56: coordd.v1.Missed.oldest:type_name -> coordd.v1.Position
 	61, // 57: coordd.v1.Missed.newest:type_name -> coordd.v1.Position
 	67, // 58: coordd.v1.StatusResponse.cluster:type_name -> coordd.v1.ClusterStatus
-	76, // 59: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
+	77, // 59: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
 	64, // 60: coordd.v1.StatusResponse.verdict:type_name -> coordd.v1.Verdict
 	66, // 61: coordd.v1.Verdict.problems:type_name -> coordd.v1.Problem
 	65, // 62: coordd.v1.Verdict.survival:type_name -> coordd.v1.Survival
-	75, // 63: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
-	71, // 64: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
-	70, // 65: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
-	69, // 66: coordd.v1.ClusterStatus.domains:type_name -> coordd.v1.Domain
-	68, // 67: coordd.v1.ClusterStatus.fullest_quota:type_name -> coordd.v1.QuotaUse
-	68, // 68: coordd.v1.ClusterStatus.other_full_quotas:type_name -> coordd.v1.QuotaUse
-	75, // 69: coordd.v1.ClusterStatus.unjoined:type_name -> coordd.v1.Member
-	72, // 70: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
-	73, // 71: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
-	74, // 72: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
-	72, // 73: coordd.v1.ArbiterHealth.stores:type_name -> coordd.v1.ArbiterHealth
-	77, // 74: coordd.v1.Member.settings:type_name -> coordd.v1.Member.SettingsEntry
-	34, // 75: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
-	53, // 76: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
-	28, // 77: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
-	62, // 78: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
-	4,  // 79: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
-	6,  // 80: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
-	8,  // 81: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
-	12, // 82: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
-	10, // 83: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
-	14, // 84: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
-	16, // 85: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
-	18, // 86: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
-	20, // 87: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
-	23, // 88: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
-	25, // 89: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
-	29, // 90: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
-	63, // 91: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
-	5,  // 92: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
-	7,  // 93: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
-	9,  // 94: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
-	13, // 95: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
-	11, // 96: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
-	15, // 97: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
-	17, // 98: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
-	19, // 99: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
-	21, // 100: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
-	24, // 101: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
-	26, // 102: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
-	90, // [90:103] is the sub-list for method output_type
-	77, // [77:90] is the sub-list for method input_type
-	77, // [77:77] is the sub-list for extension type_name
-	77, // [77:77] is the sub-list for extension extendee
-	0,  // [0:77] is the sub-list for field type_name
+	76, // 63: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
+	72, // 64: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
+	71, // 65: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
+	70, // 66: coordd.v1.ClusterStatus.domains:type_name -> coordd.v1.Domain
+	69, // 67: coordd.v1.ClusterStatus.fullest_quota:type_name -> coordd.v1.QuotaUse
+	69, // 68: coordd.v1.ClusterStatus.other_full_quotas:type_name -> coordd.v1.QuotaUse
+	76, // 69: coordd.v1.ClusterStatus.unjoined:type_name -> coordd.v1.Member
+	68, // 70: coordd.v1.ClusterStatus.expiring_certificates:type_name -> coordd.v1.ExpiringCertificate
+	73, // 71: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
+	74, // 72: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
+	75, // 73: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
+	73, // 74: coordd.v1.ArbiterHealth.stores:type_name -> coordd.v1.ArbiterHealth
+	78, // 75: coordd.v1.Member.settings:type_name -> coordd.v1.Member.SettingsEntry
+	34, // 76: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
+	53, // 77: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
+	28, // 78: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
+	62, // 79: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
+	4,  // 80: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
+	6,  // 81: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
+	8,  // 82: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
+	12, // 83: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
+	10, // 84: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
+	14, // 85: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
+	16, // 86: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
+	18, // 87: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
+	20, // 88: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
+	23, // 89: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
+	25, // 90: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
+	29, // 91: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
+	63, // 92: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
+	5,  // 93: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
+	7,  // 94: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
+	9,  // 95: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
+	13, // 96: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
+	11, // 97: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
+	15, // 98: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
+	17, // 99: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
+	19, // 100: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
+	21, // 101: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
+	24, // 102: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
+	26, // 103: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
+	91, // [91:104] is the sub-list for method output_type
+	78, // [78:91] is the sub-list for method input_type
+	78, // [78:78] is the sub-list for extension type_name
+	78, // [78:78] is the sub-list for extension extendee
+	0,  // [0:78] is the sub-list for field type_name
 }
 
 func init() { file_coordd_v1_coordd_proto_init() }
@@ -6823,14 +6910,14 @@ func file_coordd_v1_coordd_proto_init() {
 		(*Status_Ceiling)(nil),
 	}
 	file_coordd_v1_coordd_proto_msgTypes[63].OneofWrappers = []any{}
-	file_coordd_v1_coordd_proto_msgTypes[66].OneofWrappers = []any{}
+	file_coordd_v1_coordd_proto_msgTypes[67].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_v1_coordd_proto_rawDesc), len(file_coordd_v1_coordd_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   74,
+			NumMessages:   75,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1856,6 +1856,7 @@ type Security struct {
 	Revocations              string                 `protobuf:"bytes,3,opt,name=revocations,proto3" json:"revocations,omitempty"`
 	PolicyRules              string                 `protobuf:"bytes,4,opt,name=policy_rules,json=policyRules,proto3" json:"policy_rules,omitempty"`
 	CertificateRefused       bool                   `protobuf:"varint,5,opt,name=certificate_refused,json=certificateRefused,proto3" json:"certificate_refused,omitempty"`
+	ClientCertificates       []*ClientCertificate   `protobuf:"bytes,6,rep,name=client_certificates,json=clientCertificates,proto3" json:"client_certificates,omitempty"` // not in Member; up to 32 that expire soon or were renewed
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -1925,6 +1926,106 @@ func (x *Security) GetCertificateRefused() bool {
 	return false
 }
 
+func (x *Security) GetClientCertificates() []*ClientCertificate {
+	if x != nil {
+		return x.ClientCertificates
+	}
+	return nil
+}
+
+// ClientCertificate describes the certificate that a client has presented last from one host.
+type ClientCertificate struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Name            string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // its common name
+	Host            string                 `protobuf:"bytes,2,opt,name=host,proto3" json:"host,omitempty"`
+	Ca              string                 `protobuf:"bytes,3,opt,name=ca,proto3" json:"ca,omitempty"` // the common name of its CA, if that expires first
+	ExpiresUnixMs   int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`
+	WarnUnixMs      int64                  `protobuf:"varint,5,opt,name=warn_unix_ms,json=warnUnixMs,proto3" json:"warn_unix_ms,omitempty"`                // from when it expires soon
+	PresentedUnixMs int64                  `protobuf:"varint,6,opt,name=presented_unix_ms,json=presentedUnixMs,proto3" json:"presented_unix_ms,omitempty"` // when the connection was opened
+	SeenUnixMs      int64                  `protobuf:"varint,7,opt,name=seen_unix_ms,json=seenUnixMs,proto3" json:"seen_unix_ms,omitempty"`                // when the client last had a connection
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *ClientCertificate) Reset() {
+	*x = ClientCertificate{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClientCertificate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClientCertificate) ProtoMessage() {}
+
+func (x *ClientCertificate) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClientCertificate.ProtoReflect.Descriptor instead.
+func (*ClientCertificate) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *ClientCertificate) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ClientCertificate) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
+}
+
+func (x *ClientCertificate) GetCa() string {
+	if x != nil {
+		return x.Ca
+	}
+	return ""
+}
+
+func (x *ClientCertificate) GetExpiresUnixMs() int64 {
+	if x != nil {
+		return x.ExpiresUnixMs
+	}
+	return 0
+}
+
+func (x *ClientCertificate) GetWarnUnixMs() int64 {
+	if x != nil {
+		return x.WarnUnixMs
+	}
+	return 0
+}
+
+func (x *ClientCertificate) GetPresentedUnixMs() int64 {
+	if x != nil {
+		return x.PresentedUnixMs
+	}
+	return 0
+}
+
+func (x *ClientCertificate) GetSeenUnixMs() int64 {
+	if x != nil {
+		return x.SeenUnixMs
+	}
+	return 0
+}
+
 type JoinRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Self          *Node                  `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
@@ -1936,7 +2037,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1948,7 +2049,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1961,7 +2062,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *JoinRequest) GetSelf() *Node {
@@ -1995,7 +2096,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2007,7 +2108,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2020,7 +2121,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *JoinResponse) GetCluster() []byte {
@@ -2049,7 +2150,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2061,7 +2162,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2074,7 +2175,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ConfirmRequest) GetCluster() []byte {
@@ -2116,7 +2217,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2128,7 +2229,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2141,7 +2242,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ConfirmResponse) GetConfirmed() bool {
@@ -2175,7 +2276,7 @@ type ForwardRenewalsRequest_Renewal struct {
 
 func (x *ForwardRenewalsRequest_Renewal) Reset() {
 	*x = ForwardRenewalsRequest_Renewal{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2187,7 +2288,7 @@ func (x *ForwardRenewalsRequest_Renewal) String() string {
 func (*ForwardRenewalsRequest_Renewal) ProtoMessage() {}
 
 func (x *ForwardRenewalsRequest_Renewal) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2397,13 +2498,24 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a>\n" +
 	"\x10RuleClientsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01J\x04\b\x04\x10\x05J\x04\b\x05\x10\x06J\x04\b\x1b\x10\x1c\"\xea\x01\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01J\x04\b\x04\x10\x05J\x04\b\x05\x10\x06J\x04\b\x1b\x10\x1c\"\xbe\x02\n" +
 	"\bSecurity\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18\x01 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
 	"\x10policy_unhealthy\x18\x02 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
 	"\vrevocations\x18\x03 \x01(\tR\vrevocations\x12!\n" +
 	"\fpolicy_rules\x18\x04 \x01(\tR\vpolicyRules\x12/\n" +
-	"\x13certificate_refused\x18\x05 \x01(\bR\x12certificateRefused\"m\n" +
+	"\x13certificate_refused\x18\x05 \x01(\bR\x12certificateRefused\x12R\n" +
+	"\x13client_certificates\x18\x06 \x03(\v2!.coordd.peer.v1.ClientCertificateR\x12clientCertificates\"\xe3\x01\n" +
+	"\x11ClientCertificate\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04host\x18\x02 \x01(\tR\x04host\x12\x0e\n" +
+	"\x02ca\x18\x03 \x01(\tR\x02ca\x12&\n" +
+	"\x0fexpires_unix_ms\x18\x04 \x01(\x03R\rexpiresUnixMs\x12 \n" +
+	"\fwarn_unix_ms\x18\x05 \x01(\x03R\n" +
+	"warnUnixMs\x12*\n" +
+	"\x11presented_unix_ms\x18\x06 \x01(\x03R\x0fpresentedUnixMs\x12 \n" +
+	"\fseen_unix_ms\x18\a \x01(\x03R\n" +
+	"seenUnixMs\"m\n" +
 	"\vJoinRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x14\n" +
@@ -2446,7 +2558,7 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
 	(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
@@ -2471,83 +2583,85 @@ var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*HelloRequest)(nil),                   // 20: coordd.peer.v1.HelloRequest
 	(*HelloResponse)(nil),                  // 21: coordd.peer.v1.HelloResponse
 	(*Security)(nil),                       // 22: coordd.peer.v1.Security
-	(*JoinRequest)(nil),                    // 23: coordd.peer.v1.JoinRequest
-	(*JoinResponse)(nil),                   // 24: coordd.peer.v1.JoinResponse
-	(*ConfirmRequest)(nil),                 // 25: coordd.peer.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),                // 26: coordd.peer.v1.ConfirmResponse
-	nil,                                    // 27: coordd.peer.v1.FloorsResponse.FloorsEntry
-	(*ForwardRenewalsRequest_Renewal)(nil), // 28: coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	nil,                                    // 29: coordd.peer.v1.HelloResponse.SettingsEntry
-	nil,                                    // 30: coordd.peer.v1.HelloResponse.RuleClientsEntry
-	(*v1.RemoveRequest)(nil),               // 31: coordd.admin.v1.RemoveRequest
-	(*v1.TransferLeadershipRequest)(nil),   // 32: coordd.admin.v1.TransferLeadershipRequest
-	(*v1.BreakRequest)(nil),                // 33: coordd.admin.v1.BreakRequest
-	(*v1.HandoverRequest)(nil),             // 34: coordd.admin.v1.HandoverRequest
-	(*v1.AdoptRequest)(nil),                // 35: coordd.admin.v1.AdoptRequest
-	(*v1.RaiseEpochRequest)(nil),           // 36: coordd.admin.v1.RaiseEpochRequest
-	(*v1.RemoveResponse)(nil),              // 37: coordd.admin.v1.RemoveResponse
-	(*v1.TransferLeadershipResponse)(nil),  // 38: coordd.admin.v1.TransferLeadershipResponse
-	(*v1.BreakResponse)(nil),               // 39: coordd.admin.v1.BreakResponse
-	(*v1.HandoverResponse)(nil),            // 40: coordd.admin.v1.HandoverResponse
-	(*v1.AdoptResponse)(nil),               // 41: coordd.admin.v1.AdoptResponse
-	(*v1.RaiseEpochResponse)(nil),          // 42: coordd.admin.v1.RaiseEpochResponse
-	(*v11.QuotaUse)(nil),                   // 43: coordd.v1.QuotaUse
+	(*ClientCertificate)(nil),              // 23: coordd.peer.v1.ClientCertificate
+	(*JoinRequest)(nil),                    // 24: coordd.peer.v1.JoinRequest
+	(*JoinResponse)(nil),                   // 25: coordd.peer.v1.JoinResponse
+	(*ConfirmRequest)(nil),                 // 26: coordd.peer.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),                // 27: coordd.peer.v1.ConfirmResponse
+	nil,                                    // 28: coordd.peer.v1.FloorsResponse.FloorsEntry
+	(*ForwardRenewalsRequest_Renewal)(nil), // 29: coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	nil,                                    // 30: coordd.peer.v1.HelloResponse.SettingsEntry
+	nil,                                    // 31: coordd.peer.v1.HelloResponse.RuleClientsEntry
+	(*v1.RemoveRequest)(nil),               // 32: coordd.admin.v1.RemoveRequest
+	(*v1.TransferLeadershipRequest)(nil),   // 33: coordd.admin.v1.TransferLeadershipRequest
+	(*v1.BreakRequest)(nil),                // 34: coordd.admin.v1.BreakRequest
+	(*v1.HandoverRequest)(nil),             // 35: coordd.admin.v1.HandoverRequest
+	(*v1.AdoptRequest)(nil),                // 36: coordd.admin.v1.AdoptRequest
+	(*v1.RaiseEpochRequest)(nil),           // 37: coordd.admin.v1.RaiseEpochRequest
+	(*v1.RemoveResponse)(nil),              // 38: coordd.admin.v1.RemoveResponse
+	(*v1.TransferLeadershipResponse)(nil),  // 39: coordd.admin.v1.TransferLeadershipResponse
+	(*v1.BreakResponse)(nil),               // 40: coordd.admin.v1.BreakResponse
+	(*v1.HandoverResponse)(nil),            // 41: coordd.admin.v1.HandoverResponse
+	(*v1.AdoptResponse)(nil),               // 42: coordd.admin.v1.AdoptResponse
+	(*v1.RaiseEpochResponse)(nil),          // 43: coordd.admin.v1.RaiseEpochResponse
+	(*v11.QuotaUse)(nil),                   // 44: coordd.v1.QuotaUse
 }
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
-	27, // 0: coordd.peer.v1.FloorsResponse.floors:type_name -> coordd.peer.v1.FloorsResponse.FloorsEntry
+	28, // 0: coordd.peer.v1.FloorsResponse.floors:type_name -> coordd.peer.v1.FloorsResponse.FloorsEntry
 	10, // 1: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
 	11, // 2: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
 	13, // 3: coordd.peer.v1.PromiseRequest.inherit:type_name -> coordd.peer.v1.Inheritance
-	28, // 4: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	31, // 5: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
-	32, // 6: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
-	33, // 7: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
-	34, // 8: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
-	35, // 9: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
-	36, // 10: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
-	37, // 11: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
-	38, // 12: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
-	39, // 13: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
-	40, // 14: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
-	41, // 15: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
-	42, // 16: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
+	29, // 4: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	32, // 5: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
+	33, // 6: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
+	34, // 7: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
+	35, // 8: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
+	36, // 9: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
+	37, // 10: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
+	38, // 11: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
+	39, // 12: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
+	40, // 13: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
+	41, // 14: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
+	42, // 15: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
+	43, // 16: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
 	19, // 17: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
 	19, // 18: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
 	19, // 19: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
 	19, // 20: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
 	8,  // 21: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
 	22, // 22: coordd.peer.v1.HelloResponse.security:type_name -> coordd.peer.v1.Security
-	43, // 23: coordd.peer.v1.HelloResponse.domain_quotas:type_name -> coordd.v1.QuotaUse
-	29, // 24: coordd.peer.v1.HelloResponse.settings:type_name -> coordd.peer.v1.HelloResponse.SettingsEntry
-	30, // 25: coordd.peer.v1.HelloResponse.rule_clients:type_name -> coordd.peer.v1.HelloResponse.RuleClientsEntry
-	19, // 26: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
-	20, // 27: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
-	23, // 28: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
-	25, // 29: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	12, // 30: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
-	2,  // 31: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
-	15, // 32: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
-	4,  // 33: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
-	6,  // 34: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
-	17, // 35: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
-	0,  // 36: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
-	9,  // 37: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
-	21, // 38: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
-	24, // 39: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
-	26, // 40: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	14, // 41: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
-	3,  // 42: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
-	16, // 43: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
-	5,  // 44: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
-	7,  // 45: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
-	18, // 46: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
-	1,  // 47: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
-	9,  // 48: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
-	38, // [38:49] is the sub-list for method output_type
-	27, // [27:38] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	44, // 23: coordd.peer.v1.HelloResponse.domain_quotas:type_name -> coordd.v1.QuotaUse
+	30, // 24: coordd.peer.v1.HelloResponse.settings:type_name -> coordd.peer.v1.HelloResponse.SettingsEntry
+	31, // 25: coordd.peer.v1.HelloResponse.rule_clients:type_name -> coordd.peer.v1.HelloResponse.RuleClientsEntry
+	23, // 26: coordd.peer.v1.Security.client_certificates:type_name -> coordd.peer.v1.ClientCertificate
+	19, // 27: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
+	20, // 28: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
+	24, // 29: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
+	26, // 30: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
+	12, // 31: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
+	2,  // 32: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
+	15, // 33: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
+	4,  // 34: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
+	6,  // 35: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
+	17, // 36: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
+	0,  // 37: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
+	9,  // 38: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
+	21, // 39: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
+	25, // 40: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
+	27, // 41: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
+	14, // 42: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
+	3,  // 43: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
+	16, // 44: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
+	5,  // 45: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
+	7,  // 46: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
+	18, // 47: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
+	1,  // 48: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
+	9,  // 49: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
+	39, // [39:50] is the sub-list for method output_type
+	28, // [28:39] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_coordd_peer_v1_peer_proto_init() }
@@ -2566,7 +2680,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_peer_v1_peer_proto_rawDesc), len(file_coordd_peer_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
