@@ -5,7 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/coordd/coordd/internal/certexpiry"
+	"github.com/coordd/coordd/internal/pki/certexpiry"
 	"github.com/coordd/coordd/internal/rpc/admission"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/internal/rpc/mux"

@@ -14,8 +14,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/coordd/coordd/internal/certexpiry"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/pki/certexpiry"
 	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/leases"
 )
