@@ -51,6 +51,8 @@ func (w *cronWorker) run(ctx context.Context, group *scheduler.Group) error {
 		w.warnf("%s", warning)
 	}
 
+	defer w.joinGroup(group)()
+
 	s := scheduler.New(group, w.schedulerConfig())
 	for failures := 0; ; failures++ {
 		err := w.runScheduler(s)
@@ -64,9 +66,30 @@ func (w *cronWorker) run(ctx context.Context, group *scheduler.Group) error {
 		}
 
 		// The cluster is full, or its settings have changed. Nothing would restart the job after the repair.
+		group.Block(w.name)
 		delay := retry.Exponential(failures, time.Second, time.Minute)
 		w.warnf("cron %s: not scheduled: %v; retrying in %v", w.name, err, delay)
 		sleep(w.stop, w.client.clock, delay)
+	}
+}
+
+// joinGroup lists the job in the group's heartbeats, and as draining once the caller's context has ended.
+func (w *cronWorker) joinGroup(group *scheduler.Group) (leave func()) {
+	group.Add(w.name, scheduler.Definition(w.schedule, w.options.policy, w.options.atMost))
+
+	drained := make(chan struct{})
+	stop := context.AfterFunc(w.caller, func() {
+		defer close(drained)
+		group.Drain(w.name)
+	})
+
+	return func() {
+		if !stop() {
+			<-drained // or it could drain a later job with this name
+		}
+
+		group.Remove(w.name)
+		group.Flush(w.client.ctx)
 	}
 }
 

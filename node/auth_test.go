@@ -191,9 +191,10 @@ var requirements = map[string]string{
 		"Topics.ListTopics Runs.ListRuns Runs.ListJobs Runs.GetJob",
 	"acquire": "Coordd.Acquire Coordd.Withdraw Coordd.Renew Coordd.Reclaim Coordd.Release Coordd.Transfer " +
 		"Checkpoints.PutCheckpoint Checkpoints.ResolveCheckpoint Runs.StartRun Runs.FinishRun Runs.ScheduleJob " +
-		"Runs.Heartbeat Runs.ClaimFailure",
-	"publish": "Topics.Publish",
-	"break":   "Admin.Break Runs.ClearRun Runs.RemoveJob Runs.ResumeJob Runs.PauseJob Runs.TriggerJob Runs.CancelJob",
+		"Runs.ClaimFailure",
+	"schedule": "Runs.Heartbeat", // acquire on any name, so that a denied job is reported
+	"publish":  "Topics.Publish",
+	"break":    "Admin.Break Runs.ClearRun Runs.RemoveJob Runs.ResumeJob Runs.PauseJob Runs.TriggerJob Runs.CancelJob",
 	"admin": "Admin.Remove Admin.TransferLeadership Admin.Handover Admin.Takeover Admin.Adopt Admin.RaiseEpoch " +
 		"Admin.GossipKeys Drill.Describe Drill.Inject Drill.Restart Drill.Handover",
 }
@@ -230,14 +231,14 @@ func TestEveryRouteChecksEveryCaller(t *testing.T) {
 		"expired token":             {s.token("job", -time.Minute), ""},
 		"token without a rule":      {s.token("stranger", time.Hour), "public"},
 		"certificate without rule":  {s.cert("reader"), "public"},
-		"token for another prefix":  {s.token("neighbor", time.Hour), "known"},
+		"token for another prefix":  {s.token("neighbor", time.Hour), "known schedule"},
 		"reader":                    {s.token("reader", time.Hour), "known read"},
-		"job with a certificate":    {s.cert("job"), "known read acquire"},
+		"job with a certificate":    {s.cert("job"), "known read acquire schedule"},
 		"publisher":                 {s.token("publisher", time.Hour), "known publish"},
 		"admin of the prefix":       {s.token("owner", time.Hour), "known read break"},
 		"admin with a token":        {s.token("ops", time.Hour), "known read break admin"},
 		"admin with a certificate":  {s.cert("ops"), "known read break admin"},
-		"member":                    {s.member("n9"), "known read acquire publish break admin member"},
+		"member":                    {s.member("n9"), "known read acquire schedule publish break admin member"},
 		"member with expired token": {mixed, "member"},
 	}
 	want := func(may, need string) error {

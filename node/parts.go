@@ -244,6 +244,7 @@ func (p *parts) newRunStore(e *env) *runstore.Store {
 			return err
 		},
 		Retention: e.cfg.RunRetention, Now: p.timeOfDay.now, Recovery: recovery, Rule: ruleOf,
+		Sites: p.syncMembers.sites,
 		Quota: func(ctx context.Context, lease string) *leases.Quota { return server.CallerOf(ctx).Quota(lease) },
 	})
 }

@@ -84,6 +84,16 @@ func (sm *syncMembership) Members() []peers.Member {
 	return slices.SortedFunc(maps.Values(by), func(a, b peers.Member) int { return strings.Compare(a.Name, b.Name) })
 }
 
+// sites returns the site of each member for which that is known.
+func (sm *syncMembership) sites() (all []string) {
+	for _, m := range sm.Members() {
+		if !strings.HasPrefix(m.Site, statesync.UnknownSite) {
+			all = append(all, m.Site)
+		}
+	}
+	return all
+}
+
 // asPeer describes a member for the replicas. An unknown site counts as a site of its own.
 func (sm *syncMembership) asPeer(id, site string) peers.Member {
 	m := peers.Member{ID: id, Name: identity.NameOf(id), Site: site}

@@ -127,6 +127,7 @@ func (c runBackend) Jobs(ctx context.Context, prefix string) (list runs.JobList,
 			resp, err := coorddv1.NewRunsClient(l.cc).ListJobs(ctx, &coorddv1.ListJobsRequest{Prefix: prefix},
 				grpc.MaxCallRecvMsgSize(maxJobsBytes))
 			list.Jobs, list.Pause = wire.Map(resp.GetJobs(), wire.FromJob), wire.FromPause(resp.GetPause())
+			list.Unscheduled = wire.Map(resp.GetUnscheduled(), wire.FromUnscheduled)
 			return wire.ReadError(err)
 		}})
 	return list, err
@@ -181,7 +182,7 @@ func (c runBackend) Pause(ctx context.Context, lease string, d time.Duration, re
 func (c runBackend) Trigger(ctx context.Context, r runs.TriggerRequest) (queued []runs.Trigger, err error) {
 	req := &coorddv1.TriggerJobRequest{
 		Lease: r.Lease, Id: cmp.Or(r.ID, runs.NewTriggerID()), // each node must get the same
-		FromUnixMs: wire.ToUnixMillis(r.From), ToUnixMs: wire.ToUnixMillis(r.To),
+		FromUnixMs: wire.ToUnixMillis(r.From), ToUnixMs: wire.ToUnixMillis(r.To), Site: r.Site,
 	}
 	if req.FromUnixMs == 0 && !r.From.IsZero() { // it would ask for an extra run
 		return nil, leases.Invalidf("time", runs.ScheduledKey(r.From), "a recent one")

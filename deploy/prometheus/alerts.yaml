@@ -147,6 +147,27 @@ groups:
           summary: Job {{ $labels.lease }} has used all attempts at a run.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddjobgaveup
 
+      # The delay lets an edit reach every site.
+      - alert: CoorddJobMisconfigured
+        expr: |
+          max by (coordd_cluster, lease) (
+            coordd_job_state{state=~"reload failed|schedulers differ|one site"}
+            and ignoring (lease, state) coordd_jobs_current == 1
+          ) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Job {{ $labels.lease }} is not scheduled with the same, current definition at two sites.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddjobmisconfigured
+
+      - alert: CoorddUnscheduledJobs
+        expr: max by (coordd_cluster) (coordd_jobs_unscheduled and coordd_jobs_current == 1) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A scheduler has jobs that it cannot schedule.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddunscheduledjobs
+
       - alert: CoorddJobIncomplete
         expr: max by (coordd_cluster, lease) (coordd_job_incomplete and ignoring (lease) coordd_jobs_current == 1) > 0
         labels: {severity: warning}

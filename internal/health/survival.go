@@ -39,14 +39,14 @@ func PlannedSurvival(members []*coorddv1.Member, stores []*coorddv1.ArbiterHealt
 	return v.survival()
 }
 
-// ExceptJobs qualifies the survived loss of each site that has the last schedulers of a job that has lost a site.
+// ExceptJobs qualifies the survived loss of each site that has all live schedulers of a job.
 func ExceptJobs(s *coorddv1.Survival, jobs []runs.Job) {
 	for i, loss := range s.Survives {
 		site := strings.TrimPrefix(loss, "loss of ")
 		elsewhere := func(at runs.Site) bool { return at.Live && !includes(site, at.Name) }
 		var names []string
 		for _, j := range jobs {
-			if site != loss && len(j.LostSites()) > 0 && !slices.ContainsFunc(j.Sites, elsewhere) {
+			if site != loss && j.Schedule != "" && !j.NoScheduler() && !slices.ContainsFunc(j.Sites, elsewhere) {
 				names = append(names, j.Lease)
 			}
 		}

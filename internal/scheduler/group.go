@@ -1,7 +1,11 @@
 package scheduler
 
 import (
+	"cmp"
 	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
 	"maps"
 	"slices"
 	"sync"
@@ -15,22 +19,56 @@ const (
 	// heartbeatDelay lets jobs that are added together share their first heartbeat.
 	heartbeatDelay = 20 * time.Millisecond
 
+	// flushTimeout limits how long the last heartbeat delays an exit.
+	flushTimeout = time.Second
+
 	// maxRefreshes limits the schedulers of a group that record their schedules at once. Without a limit, the calls
 	// for many jobs would time out, and their retries would keep the members overloaded.
 	maxRefreshes = 16
 )
 
-// Group is what the schedulers of one client share. Its heartbeats tell the cluster which jobs they schedule, and the
-// responses wake those that may have a new trigger. It is safe for concurrent use.
+// Group is what the schedulers of one client share. Its heartbeats tell the cluster what it knows about their jobs,
+// and the responses wake those that may have a new trigger. It is safe for concurrent use.
 type Group struct {
 	client    Client
 	owner     leases.Owner
-	added     chan struct{} // has an element if a job awaits its first heartbeat
+	changed   chan struct{} // has an element if a change awaits its heartbeat
 	refreshes chan struct{} // has an element for each call that records a schedule
 
-	mu      sync.Mutex               // guards the maps
-	jobs    map[string]chan struct{} // nil after it is closed, until the next watch
-	removed map[string]time.Time
+	mu           sync.Mutex // guards the fields below, and the jobs
+	jobs         map[string]*groupJob
+	reloadFailed bool
+	unsent       bool          // no heartbeat has begun since the last change
+	sent         chan struct{} // closed when the first heartbeat after that change has ended; nil before any change
+}
+
+// groupJob is a job in a group's heartbeats.
+type groupJob struct {
+	definition uint32
+	blocked    bool
+	stoppedAt  time.Time     // zero until Drain or Remove
+	removedAt  time.Time     // zero until Remove
+	triggered  chan struct{} // nil after it is closed, until the next watch
+}
+
+func (j *groupJob) phase() runs.Phase {
+	switch {
+	case j.stoppedAt.IsZero() && j.blocked:
+		return runs.PhaseBlocked
+	case j.stoppedAt.IsZero():
+		return runs.PhaseActive
+	case time.Since(j.stoppedAt) < runs.SchedulerTimeout:
+		return runs.PhaseStopping
+	}
+	return runs.PhaseDraining
+}
+
+// Definition returns a digest of what must be the same at every site: the schedule, the policy's limits, and the
+// worker's description of the work. Schedulers of different releases compare it, so its input must not change.
+func Definition(s *runs.Schedule, p Policy, atMost time.Duration, work ...string) uint32 {
+	text := fmt.Appendf(nil, "%q %d %d %t %d %d %q", s.String(), p.CatchUp, p.Retries, p.NoRetry, p.RetryDelay, atMost, work)
+	sum := sha256.Sum256(text)
+	return binary.BigEndian.Uint32(sum[:])
 }
 
 // NewGroup returns an empty group. The caller must run SendHeartbeats.
@@ -38,11 +76,93 @@ func NewGroup(c Client, owner leases.Owner) *Group {
 	return &Group{
 		client:    c,
 		owner:     owner,
-		added:     make(chan struct{}, 1),
+		changed:   make(chan struct{}, 1),
 		refreshes: make(chan struct{}, maxRefreshes),
-		jobs:      map[string]chan struct{}{},
-		removed:   map[string]time.Time{},
+		jobs:      map[string]*groupJob{},
 	}
+}
+
+// Add lists a job with the Definition of its next run. It must precede Scheduler.Run, and undoes Drain and Remove.
+func (g *Group) Add(name string, definition uint32) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	g.jobs[name] = &groupJob{definition: definition}
+	g.markChanged()
+}
+
+// Block reports that an error keeps a job from being scheduled. That ends when its scheduler next succeeds.
+func (g *Group) Block(name string) {
+	g.update(name, func(j *groupJob) { j.blocked = true })
+}
+
+// Drain reports that a job's scheduler was asked to stop.
+func (g *Group) Drain(name string) {
+	g.update(name, func(j *groupJob) { j.stoppedAt = cmp.Or(j.stoppedAt, time.Now()) })
+}
+
+// Remove drains a job, and drops it after about as long as an exit takes to be noticed. While another job drains, it
+// is kept, because the process cannot be replaced until then.
+func (g *Group) Remove(name string) {
+	g.update(name, func(j *groupJob) {
+		j.removedAt = time.Now()
+		j.stoppedAt = cmp.Or(j.stoppedAt, j.removedAt)
+	})
+}
+
+// SetReloadFailed reports whether the last reload of the jobs' file failed.
+func (g *Group) SetReloadFailed(failed bool) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	g.reloadFailed = failed
+	g.markChanged()
+}
+
+// Flush waits briefly for a heartbeat with the changes so far. Call it before an exit, or the cluster would compare
+// the next process's definitions with this one's.
+func (g *Group) Flush(ctx context.Context) {
+	g.mu.Lock()
+	sent := g.sent
+	g.mu.Unlock()
+
+	if sent == nil {
+		return
+	}
+
+	select {
+	case <-sent:
+	case <-time.After(flushTimeout):
+	case <-ctx.Done():
+	}
+}
+
+// update changes a job, if it is listed.
+func (g *Group) update(name string, change func(*groupJob)) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	j := g.jobs[name]
+	if j == nil {
+		return
+	}
+
+	before := j.phase()
+	change(j)
+	if j.phase() != before {
+		g.markChanged()
+	}
+}
+
+// markChanged asks for an early heartbeat. The caller holds mu.
+func (g *Group) markChanged() {
+	if g.unsent {
+		return
+	}
+
+	g.unsent = true
+	g.sent = make(chan struct{})
+	signal(g.changed)
 }
 
 // SendHeartbeats sends heartbeats until ctx ends.
@@ -52,28 +172,30 @@ func (g *Group) SendHeartbeats(ctx context.Context) {
 		return // each scheduler's first call fails too
 	}
 
-	req := runs.Heartbeat{ID: leases.NewID(), Owner: g.owner}
+	id := leases.NewID()
 	next := time.After(runs.HeartbeatInterval)
 	var last map[string]uint32
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-g.added:
+		case <-g.changed:
 			next = time.After(heartbeatDelay)
 			continue
 		case <-next:
 			next = time.After(runs.HeartbeatInterval)
 		}
 
-		req.Leases = g.names()
+		req, sent := g.nextHeartbeat(id)
 		if len(req.Leases) == 0 {
+			close(sent)
 			continue
 		}
 
 		call, cancel := context.WithTimeout(ctx, runs.SchedulerTimeout/2)
 		versions, err := backend.Heartbeat(call, req)
 		cancel()
+		close(sent)
 		if err != nil {
 			continue // the cluster reports a scheduler whose heartbeats fail
 		}
@@ -83,49 +205,62 @@ func (g *Group) SendHeartbeats(ctx context.Context) {
 	}
 }
 
-// watch adds a job if it is new. The channel is closed when the job may have got a trigger since this call.
-func (g *Group) watch(name string) <-chan struct{} {
+// nextHeartbeat returns a heartbeat, and a channel to close after sending it.
+func (g *Group) nextHeartbeat(id leases.ID) (_ runs.Heartbeat, sent chan struct{}) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	if _, known := g.jobs[name]; !known {
-		signal(g.added)
+	g.dropRemoved()
+	h := runs.Heartbeat{
+		ID:           id,
+		Owner:        g.owner,
+		Leases:       slices.Sorted(maps.Keys(g.jobs)),
+		Reports:      map[string]runs.Report{},
+		ReloadFailed: g.reloadFailed,
+	}
+	for name, j := range g.jobs {
+		h.Reports[name] = runs.Report{Phase: j.phase(), Definition: j.definition}
 	}
 
-	delete(g.removed, name)
-	g.jobs[name] = make(chan struct{})
-	return g.jobs[name]
+	if !g.unsent {
+		return h, make(chan struct{})
+	}
+	g.unsent = false
+	return h, g.sent
 }
 
-// remove takes effect after about as long as an exit does, so that a reload or a short drain raises no alert.
-func (g *Group) remove(name string) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-
-	g.removed[name] = time.Now()
-}
-
-func (g *Group) names() []string {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-
-	for name, at := range g.removed {
-		if time.Since(at) > runs.SchedulerTimeout-runs.HeartbeatInterval {
-			delete(g.removed, name)
-			delete(g.jobs, name)
+// dropRemoved applies the rule of Remove. The caller holds mu.
+func (g *Group) dropRemoved() {
+	for _, j := range g.jobs {
+		if draining := !j.stoppedAt.IsZero() && j.removedAt.IsZero(); draining {
+			return
 		}
 	}
-	return slices.Sorted(maps.Keys(g.jobs))
+
+	maps.DeleteFunc(g.jobs, func(_ string, j *groupJob) bool {
+		return !j.removedAt.IsZero() && time.Since(j.removedAt) > runs.SchedulerTimeout-runs.HeartbeatInterval
+	})
+}
+
+// watch returns a channel that is closed when the job may have got a trigger since this call.
+func (g *Group) watch(name string) <-chan struct{} {
+	triggered := make(chan struct{})
+	g.update(name, func(j *groupJob) { j.triggered = triggered })
+	return triggered
+}
+
+func (g *Group) unblock(name string) {
+	g.update(name, func(j *groupJob) { j.blocked = false })
 }
 
 func (g *Group) wake(last, versions map[string]uint32) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	for name, changed := range g.jobs {
-		if changed != nil && versions[name] != last[name] {
-			close(changed)
-			g.jobs[name] = nil
+	for name, j := range g.jobs {
+		if j.triggered != nil && versions[name] != last[name] {
+			close(j.triggered)
+			j.triggered = nil
 		}
 	}
 }

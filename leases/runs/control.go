@@ -40,8 +40,8 @@ type Controls interface {
 	// leases.ErrInvalid if there is none, and with leases.ErrHeld while its attempt is running.
 	Clear(ctx context.Context, lease, key string) (Run, error)
 	// RemoveJob forgets a job's schedule, and removes it from the list until it runs again. Its completed keys
-	// stay completed. With a site, it only forgets that the job had a scheduler there. It reports whether the job, or
-	// the site, was listed.
+	// stay completed. With a site, it only stops expecting a scheduler there. If that leaves one site, the job is
+	// declared to have one, until a second schedules it. It reports whether the job was listed, or the site expected.
 	RemoveJob(ctx context.Context, lease, site string) (bool, error)
 }
 
@@ -53,6 +53,9 @@ type TriggerRequest struct {
 	ID string
 	// From and To select the scheduled times between them, inclusive. Both are zero for an extra run.
 	From, To time.Time
+	// Site, if set, is the only site that may run the keys. It must have a live scheduler, and the keys are dropped
+	// if it loses all.
+	Site string
 }
 
 // NewTriggerID returns a unique ID that starts with the current time.
@@ -73,9 +76,10 @@ func (r TriggerRequest) Validate() error {
 
 // Trigger is a key that an operator has asked to run. Unless the key is completed, it gets a new series of attempts.
 type Trigger struct {
-	ID  string    `json:"id"` // of the request
-	Key string    `json:"key"`
-	At  time.Time `json:"at"` // when the request was accepted
+	ID   string    `json:"id"` // of the request
+	Key  string    `json:"key"`
+	At   time.Time `json:"at"`             // when the request was accepted
+	Site string    `json:"site,omitempty"` // see TriggerRequest
 }
 
 // Done reports whether the attempts for t have ended, given its key's record.

@@ -42,6 +42,11 @@ type Job struct {
 	Recent []Run  `json:"recent"`
 	Pause  Pause  `json:"pause,omitzero"`
 	Sites  []Site `json:"sites,omitempty"` // sorted by name
+	// SchedulersDiffer is set while its live schedulers have different definitions. See Report.
+	SchedulersDiffer bool `json:"schedulers_differ,omitempty"`
+	// MissingSites has the members' other sites if the members are at several, and the job is scheduled at only one.
+	// It is empty if RemoveJob has declared that the job has one site.
+	MissingSites []string `json:"missing_sites,omitempty"`
 	// Warnings are about the schedule. A scheduler should show them to its operator.
 	Warnings []string `json:"warnings,omitempty"`
 	// Now is the cluster's time when SetSchedule began.

@@ -214,6 +214,9 @@ type Page struct {
 type JobList struct {
 	Jobs  []Job
 	Pause Pause // of all jobs
+	// Unscheduled needs attention. A client gets that of its own schedulers. If it may read all names and gives no
+	// prefix, it gets that of all.
+	Unscheduled []Unscheduled
 }
 
 // ScheduleRequest gives a job its schedule. If that is new to the job, the other fields decide its first time.

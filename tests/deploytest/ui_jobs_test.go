@@ -188,6 +188,8 @@ func (p *pageTest) jobDetails() {
 	h.add("cleanup", h.daily(20), "c")
 	h.now = time.Now()
 	must(p.t, h.schedule("cleanup", h.daily(4)))
+	_, err := h.store.SetSchedule(p.t.Context(), runs.ScheduleRequest{Lease: "cleanup", Schedule: h.daily(4), Site: "azure"})
+	must(p.t, err)
 	p.startScheduler(p.arbiter, "aws", "cleanup")
 	p.startScheduler(p.arbiter, "azure", "hung")
 	p.waitJobs("billing/nightly Overdue, hung Overdue, reports/revenue Overdue, " + markup +
@@ -211,7 +213,7 @@ func (p *pageTest) jobDetails() {
 	p.wait(`/^Completed\nKey 20/.test(text(".details"))`)
 
 	h.add("ledger", schedule, "cp")
-	_, err := h.store.Clear(p.t.Context(), "ledger", runs.ScheduledKey(schedule.Latest(time.Now()).Add(-24*time.Hour)))
+	_, err = h.store.Clear(p.t.Context(), "ledger", runs.ScheduledKey(schedule.Latest(time.Now()).Add(-24*time.Hour)))
 	must(p.t, err)
 	p.eval(`$("#job-refresh").click()`)
 	p.waitText("#attention", "1 paused: ledger")
@@ -286,6 +288,7 @@ func (p *pageTest) oneJob() {
 	_, err = h.store.Pause(ctx, "archive", 48*time.Hour, "migration")
 	must(p.t, err)
 	p.startScheduler(p.arbiter, "aws", "archive")
+	p.startScheduler(p.arbiter, "azure", "archive")
 	p.eval(`$("#job-refresh").click(), location.hash = "job=archive"`)
 	p.wait(`/Paused since \S+ until \S+: migration\..*Skipped/s.test(text("#job"))`)
 	p.wait(`text("#job-rows").includes("archive") && !text("#attention").includes("archive")`)

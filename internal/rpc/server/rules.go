@@ -1,7 +1,6 @@
 package server
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -64,10 +63,8 @@ func (c call) authorize(req any) error {
 	case *coorddv1.PutCheckpointRequest, *coorddv1.ResolveCheckpointRequest, *coorddv1.StartRunRequest,
 		*coorddv1.FinishRunRequest, *coorddv1.ScheduleJobRequest, *coorddv1.ClaimFailureRequest:
 		return c.require(auth.Acquire, r.(ofLease).GetLease())
-	case *coorddv1.HeartbeatRequest: // one denied job must not hide the others in its file
-		first := cmp.Or(r.Leases...)
-		r.Leases = slices.DeleteFunc(r.Leases, func(name string) bool { return !c.May(auth.Acquire, name) })
-		return c.require(auth.Acquire, cmp.Or(cmp.Or(r.Leases...), first))
+	case *coorddv1.HeartbeatRequest: // the service sets aside the denied jobs, so that they are reported
+		return c.requirePart(auth.Acquire, "")
 	case *coorddv1.GetRequest, *coorddv1.QueueRequest, *coorddv1.CheckRequest:
 		return c.requireRead(r.(named).GetName())
 	case *coorddv1.GetCheckpointRequest, *coorddv1.ListRunsRequest, *coorddv1.GetJobRequest:

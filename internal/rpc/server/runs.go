@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/tokens"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
+	"github.com/coordd/coordd/transport/auth"
 )
 
 type runService struct {
@@ -127,6 +128,15 @@ func (s *runService) ListJobs(ctx context.Context, r *coorddv1.ListJobsRequest) 
 	return respond(resp, s.list(ctx, func(ctx context.Context) error {
 		list, err := s.backend.Jobs(ctx, r.Prefix)
 		resp.Jobs, resp.Pause = wire.Map(list.Jobs, wire.ToJob), wire.ToPause(list.Pause)
+
+		// Any client can cause these, so they must not fail the check of another's jobs.
+		caller := CallerOf(ctx)
+		seesAll := r.Prefix == "" && caller.May(auth.Read, "")
+		for _, u := range list.Unscheduled {
+			if seesAll || caller != nil && u.Client == caller.Subject {
+				resp.Unscheduled = append(resp.Unscheduled, wire.ToUnscheduled(u))
+			}
+		}
 		return err
 	}))
 }
@@ -176,7 +186,7 @@ func (s *runService) TriggerJob(
 	resp := &coorddv1.TriggerJobResponse{}
 	return respond(resp, s.write(ctx, func(ctx context.Context) error {
 		queued, err := s.backend.Trigger(ctx, runs.TriggerRequest{
-			Lease: r.Lease, ID: r.Id, From: wire.UTC(r.FromUnixMs), To: wire.UTC(r.ToUnixMs),
+			Lease: r.Lease, ID: r.Id, From: wire.UTC(r.FromUnixMs), To: wire.UTC(r.ToUnixMs), Site: r.Site,
 		})
 		resp.Triggers = wire.Map(queued, wire.ToTrigger)
 		return err
@@ -199,10 +209,30 @@ func (s *runService) Heartbeat(ctx context.Context, r *coorddv1.HeartbeatRequest
 	return respond(resp, s.write(ctx, func(ctx context.Context) error {
 		h, err := wire.FromHeartbeat(r)
 		if err == nil {
-			resp.Versions, err = s.backend.Heartbeat(ctx, h)
+			resp.Versions, err = s.backend.Heartbeat(ctx, applyPolicy(h, CallerOf(ctx)))
 		}
 		return err
 	}))
+}
+
+// applyPolicy names the sender of h, and moves the jobs that it may not run to h.Denied. caller is nil without TLS.
+func applyPolicy(h runs.Heartbeat, caller *auth.Caller) runs.Heartbeat {
+	if caller == nil {
+		return h
+	}
+
+	var allowed []string
+	for _, lease := range h.Leases {
+		if caller.May(auth.Acquire, lease) {
+			allowed = append(allowed, lease)
+		} else if !h.Reports[lease].Phase.Ending() {
+			h.Denied = append(h.Denied, lease)
+		}
+	}
+
+	h.Client = caller.Subject
+	h.Leases = allowed
+	return h
 }
 
 func (s *runService) ClaimFailure(

@@ -54,6 +54,8 @@ func ToJob(j runs.Job) *coorddv1.Job {
 		LastSuccessUnixMs: ToUnixMillis(j.LastSuccess),
 		DueAtChangeUnixMs: ToUnixMillis(j.DueAtChange),
 		IncompleteUnixMs:  ToUnixMillis(j.Incomplete),
+		SchedulersDiffer:  j.SchedulersDiffer,
+		MissingSites:      j.MissingSites,
 	}
 }
 
@@ -64,6 +66,7 @@ func FromJob(j *coorddv1.Job) runs.Job {
 		LastSuccess: UTC(j.GetLastSuccessUnixMs()), Recent: []runs.Run{},
 		DueAtChange: UTC(j.GetDueAtChangeUnixMs()), Warnings: j.GetWarnings(),
 		Sites: Map(j.GetSites(), fromJobSite), Incomplete: UTC(j.GetIncompleteUnixMs()),
+		SchedulersDiffer: j.GetSchedulersDiffer(), MissingSites: j.GetMissingSites(),
 	}
 	for _, r := range j.GetRecent() {
 		job.Recent = append(job.Recent, FromRun(r))
@@ -103,12 +106,14 @@ func Map[A, B any](from []A, convert func(A) B) (to []B) {
 func toJobSite(s runs.Site) *coorddv1.JobSite {
 	return &coorddv1.JobSite{
 		Name: s.Name, Live: s.Live, Schedulers: Map(s.Schedulers, toOwner), LastCallUnixMs: ToUnixMillis(s.LastCall),
+		Draining: s.Draining, ReloadFailed: s.ReloadFailed,
 	}
 }
 
 func fromJobSite(s *coorddv1.JobSite) runs.Site {
 	return runs.Site{
 		Name: s.Name, Live: s.Live, Schedulers: Map(s.Schedulers, fromOwner), LastCall: UTC(s.LastCallUnixMs),
+		Draining: s.Draining, ReloadFailed: s.ReloadFailed,
 	}
 }
 
@@ -117,11 +122,11 @@ func ToTrigger(t runs.Trigger) *coorddv1.Trigger {
 	if t.ID == "" {
 		return nil
 	}
-	return &coorddv1.Trigger{Id: t.ID, Key: t.Key, AtUnixMs: ToUnixMillis(t.At)}
+	return &coorddv1.Trigger{Id: t.ID, Key: t.Key, AtUnixMs: ToUnixMillis(t.At), Site: t.Site}
 }
 
 func FromTrigger(t *coorddv1.Trigger) runs.Trigger {
-	return runs.Trigger{ID: t.GetId(), Key: t.GetKey(), At: UTC(t.GetAtUnixMs())}
+	return runs.Trigger{ID: t.GetId(), Key: t.GetKey(), At: UTC(t.GetAtUnixMs()), Site: t.GetSite()}
 }
 
 func ToJobDetails(d runs.JobDetails) *coorddv1.GetJobResponse {
@@ -143,10 +148,53 @@ func FromJobDetails(r *coorddv1.GetJobResponse) runs.JobDetails {
 }
 
 func ToHeartbeat(h runs.Heartbeat) *coorddv1.HeartbeatRequest {
-	return &coorddv1.HeartbeatRequest{Id: h.ID.String(), Owner: toOwner(h.Owner), Leases: h.Leases}
+	reports := map[string]*coorddv1.JobReport{}
+	for lease, r := range h.Reports {
+		reports[lease] = &coorddv1.JobReport{Phase: coorddv1.SchedulerPhase(r.Phase), Definition: r.Definition}
+	}
+
+	return &coorddv1.HeartbeatRequest{
+		Id:           h.ID.String(),
+		Owner:        toOwner(h.Owner),
+		Leases:       h.Leases,
+		Reports:      reports,
+		ReloadFailed: h.ReloadFailed,
+	}
 }
 
 func FromHeartbeat(r *coorddv1.HeartbeatRequest) (runs.Heartbeat, error) {
+	reports := map[string]runs.Report{}
+	for lease, report := range r.Reports {
+		reports[lease] = runs.Report{Phase: runs.Phase(report.GetPhase()), Definition: report.GetDefinition()}
+	}
+
 	id, err := leases.ParseID(r.Id)
-	return runs.Heartbeat{ID: id, Owner: fromOwner(r.Owner), Leases: r.Leases}, err
+	return runs.Heartbeat{
+		ID:           id,
+		Owner:        fromOwner(r.Owner),
+		Leases:       r.Leases,
+		Reports:      reports,
+		ReloadFailed: r.ReloadFailed,
+	}, err
+}
+
+func ToUnscheduled(u runs.Unscheduled) *coorddv1.UnscheduledJobs {
+	return &coorddv1.UnscheduledJobs{
+		Client:    u.Client,
+		Scheduler: toOwner(u.Scheduler),
+		Denied:    u.Denied,
+		Count:     uint32(u.Count),
+		Names:     u.Names,
+		Problem:   u.String(),
+	}
+}
+
+func FromUnscheduled(u *coorddv1.UnscheduledJobs) runs.Unscheduled {
+	return runs.Unscheduled{
+		Client:    u.Client,
+		Scheduler: fromOwner(u.Scheduler),
+		Denied:    u.Denied,
+		Count:     int(u.Count),
+		Names:     u.Names,
+	}
 }

@@ -27,7 +27,8 @@ type jobState struct {
 	PausedAt    int64         `json:"paused_at,omitempty"`
 	Pauses      []manualPause `json:"pauses,omitempty"` // with the latest first
 	Sites       []site        `json:"sites,omitempty"`
-	Revision    int64         `json:"rev,omitempty"` // orders the copies in the list
+	OneSite     bool          `json:"one_site,omitempty"` // an operator expects no second site
+	Revision    int64         `json:"rev,omitempty"`      // orders the copies in the list
 }
 
 // job is the content of a job's register, which exists from its first start or schedule.
@@ -187,14 +188,12 @@ func (s *Store) RemoveJob(ctx context.Context, lease, siteName string) (removed 
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	if siteName != "" {
-		_, err = s.changeAndList(ctx, lease, func(j *job) {
-			kept := slices.DeleteFunc(j.Sites, func(s site) bool { return s.Name == siteName })
-			removed, j.Sites = len(kept) < len(j.Sites), kept
-		})
+		_, err = s.changeAndList(ctx, lease, func(j *job) { removed = j.removeSite(siteName, s.memberSites()) })
 		return removed, err
 	}
 	_, err = s.changeJob(ctx, lease, func(j *job) {
 		j.schedules, j.NewUntil, j.Sites, j.Pauses, j.Triggers = schedules{}, 0, nil, nil, nil
+		j.OneSite = false
 	})
 	if err := cmp.Or(err, s.saveFailure(ctx, lease, runs.Failure{})); err != nil {
 		return false, err

@@ -65,7 +65,7 @@ func (f *fixture) summary(t *testing.T) string {
 	var parts []string
 	for _, family := range families {
 		if name, ok := strings.CutPrefix(family.GetName(), "coordd_job_"); ok && !strings.Contains(name, "missed") &&
-			name != "no_scheduler" && family.Metric[0].GetGauge().GetValue() > 0 {
+			name != "no_scheduler" && name != "state" && family.Metric[0].GetGauge().GetValue() > 0 {
 			parts = append(parts, strings.Split(name, "_")[0])
 		}
 	}
@@ -191,8 +191,12 @@ func TestSchedulersThatDisagreeAreReported(t *testing.T) {
 		t.Errorf("another spelling: got %+v", j)
 	}
 	const berlin = "CRON_TZ=Europe/Berlin 0 2 * * *"
-	if j := f.schedule(t, berlin); !strings.Contains(fmt.Sprint(j.Warnings), "several expressions") {
-		t.Errorf("got %+v, want a warning", j)
+	if j := f.schedule(t, berlin); strings.Contains(fmt.Sprint(j.Warnings), "until recently") {
+		t.Errorf("got %q, although heartbeats show whether these schedulers differ", j.Warnings)
+	}
+	call := runs.ScheduleRequest{Lease: "job", Schedule: parse(berlin), Site: "external"}
+	if j, err := f.SetSchedule(t.Context(), call); !strings.Contains(fmt.Sprint(j.Warnings), "several expressions") {
+		t.Errorf("got %+v, %v, want a warning", j, err)
 	}
 	f.now = f.now.Add(10 * time.Minute)
 	if j := f.schedule(t, berlin); len(j.Warnings) > 0 || len(f.jobs(t, "")[0].Warnings) != 1 {

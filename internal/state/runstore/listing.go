@@ -172,7 +172,7 @@ func (s *Store) Jobs(ctx context.Context, prefix string) (runs.JobList, error) {
 	if err := cmp.Or(err, read.Wait()); err != nil {
 		return runs.JobList{}, err
 	}
-	return runs.JobList{Jobs: viewJobs(all, live, s.now()), Pause: pause}, nil
+	return runs.JobList{Jobs: s.viewJobs(all, live, s.now()), Pause: pause, Unscheduled: live.unscheduled()}, nil
 }
 
 // GetJob implements runs.Backend.
@@ -188,7 +188,7 @@ func (s *Store) GetJob(ctx context.Context, lease string) (d runs.JobDetails, _ 
 	live, err := s.loadSchedulers(ctx)
 	last, lastErr := s.loadFailure(ctx, lease)
 	verify.Wait()
-	d.Job, d.LastFailure = viewJobs(map[string]*summary{lease: e}, live, s.now())[0], last.Failure
+	d.Job, d.LastFailure = s.viewJobs(map[string]*summary{lease: e}, live, s.now())[0], last.Failure
 	d.Pause, d.Triggers = c.pause, c.job.Triggers
 	for _, r := range d.Recent { // a crash leaves no explanation
 		if (r.Outcome == runs.Failed || r.Outcome == runs.Interrupted) && r.Token > d.LastFailure.Run.Token {
@@ -202,11 +202,15 @@ func (s *Store) GetJob(ctx context.Context, lease string) (d runs.JobDetails, _ 
 	return d, cmp.Or(err, lastErr)
 }
 
-func viewJobs(all map[string]*summary, live schedulerList, now time.Time) (views []runs.Job) {
+func (s *Store) viewJobs(all map[string]*summary, live schedulerList, now time.Time) (views []runs.Job) {
 	schedulersOf := live.index()
+	memberSites := s.memberSites()
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		v := all[name].view(name, now)
-		v.Sites = all[name].sites(schedulersOf(name), now)
+		schedulers := schedulersOf(name)
+		v.Sites = all[name].sites(schedulers, now)
+		v.SchedulersDiffer = differ(schedulers)
+		v.MissingSites = all[name].missingSites(v.Sites, memberSites)
 		v.Warnings = append(v.Warnings, all[name].disagreement(name, now)...)
 		views = append(views, v)
 	}

@@ -32,6 +32,10 @@ var (
 	lostSites   = jobDesc("lost_sites", "How many sites have stopped scheduling the job while another continues.")
 	siteUp      = prometheus.NewDesc("coordd_job_site_up",
 		"1 if the site still schedules the job.", []string{"lease", "job_site"}, nil)
+	currentState = prometheus.NewDesc("coordd_job_state",
+		"1 for the state that coordd job list shows.", []string{"lease", "state"}, nil)
+	unscheduled = prometheus.NewDesc("coordd_jobs_unscheduled",
+		"How many jobs the schedulers cannot schedule, counted once for each scheduler.", nil, nil)
 	listed = prometheus.NewDesc("coordd_jobs_current",
 		"0 if the job metrics are stale, because the list of jobs cannot be read.", nil, nil)
 )
@@ -55,7 +59,7 @@ func (s *Store) Collector() *Collector { return &Collector{store: s} }
 func (c *Collector) Describe(to chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
 		lastSuccess, lastMissed, overdue, failing, paused, running, gaveUp, noScheduler, lostSites, siteUp, listed,
-		incomplete,
+		incomplete, currentState, unscheduled,
 	} {
 		to <- d
 	}
@@ -97,7 +101,15 @@ func (c *Collector) Collect(to chan<- prometheus.Metric) {
 	}
 	is := map[bool]float64{true: 1}
 	gauge(listed, is[c.current])
-	for _, j := range viewJobs(c.jobs, c.live, c.readAt) {
+
+	total := 0
+	for _, u := range c.live.unscheduled() {
+		total += u.Count
+	}
+	gauge(unscheduled, float64(total))
+
+	for _, j := range c.store.viewJobs(c.jobs, c.live, c.readAt) {
+		gauge(currentState, 1, j.Lease, string(j.State()))
 		gauge(lastSuccess, float64(max(j.LastSuccess.Unix(), 0)), j.Lease)
 		gauge(overdue, is[j.Overdue], j.Lease)
 		gauge(failing, is[j.Failing()], j.Lease)

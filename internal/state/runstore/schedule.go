@@ -210,13 +210,13 @@ func (j *jobState) addMissed(all []runs.Run, now, oldest, newest time.Time, limi
 }
 
 // disagreement returns a warning while a scheduler may still have the previous schedule. That one would restore it
-// at its next time.
-func (h schedules) disagreement(lease string, now time.Time) []string {
-	if s := parse(h.ChangedFrom); s == nil || toMillis(s.LatestLate(now)) > h.ChangedAt {
+// at its next time. It is only for callers without heartbeats, because those show whether schedulers differ.
+func (j *jobState) disagreement(lease string, now time.Time) []string {
+	if s := parse(j.ChangedFrom); s == nil || !j.hasCallers() || toMillis(s.LatestLate(now)) > j.ChangedAt {
 		return nil
 	}
 	return []string{fmt.Sprintf("job %q has the schedule %q, but had %q until recently; give all of its schedulers "+
-		"the same one, which can have several expressions with a semicolon between them", lease, h.expr(), h.ChangedFrom)}
+		"the same one, which can have several expressions with a semicolon between them", lease, j.expr(), j.ChangedFrom)}
 }
 
 // dropWarning returns a warning if the change to the current schedule s has dropped a time.

@@ -2,7 +2,6 @@ package runstore
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -22,8 +21,12 @@ const (
 	// restart or a failover.
 	heartbeatAge = runs.SchedulerTimeout / 3
 	// shortID is the number of bytes of jobID that a heartbeat stores.
-	shortID  = 6
-	maxSites = 8
+	shortID = 6
+	// reportSize is the number of bytes of a stored runs.Report: the phase, and the low bytes of the definition.
+	reportSize = 4
+	// maxUnscheduled is the number of names in a runs.Unscheduled.
+	maxUnscheduled = 3
+	maxSites       = 8
 	// callPrecision limits how often the calls of one site write a job's register.
 	callPrecision = runs.MaxSkew / 2
 )
@@ -40,6 +43,66 @@ type heartbeat struct {
 	Owner leases.Owner `json:"by"`
 	Jobs  []byte       `json:"jobs"` // shortID bytes for each
 	At    int64        `json:"at"`   // Unix milliseconds
+
+	Reports      []byte   `json:"reports,omitempty"` // reportSize bytes for each job; an older member drops them
+	ReloadFailed bool     `json:"reload_failed,omitempty"`
+	Client       string   `json:"client,omitempty"` // only with Denied or Blocked
+	Denied       someJobs `json:"denied,omitzero"`
+	Blocked      someJobs `json:"blocked,omitzero"`
+}
+
+// someJobs counts jobs, and names the first ones.
+type someJobs struct {
+	Count int      `json:"count"`
+	Names []string `json:"names"`
+}
+
+func (s *someJobs) add(lease string) {
+	s.Count++
+	if len(s.Names) < maxUnscheduled {
+		s.Names = append(s.Names, truncate(lease, maxOwner))
+	}
+}
+
+func newHeartbeat(req runs.Heartbeat, now time.Time) heartbeat {
+	h := heartbeat{Owner: shorten(req.Owner), At: toMillis(now), ReloadFailed: req.ReloadFailed}
+	for _, lease := range req.Leases {
+		r := req.Reports[lease]
+		h.Jobs = append(h.Jobs, jobID(lease)[:shortID]...)
+		h.Reports = append(h.Reports, byte(r.Phase), byte(r.Definition>>16), byte(r.Definition>>8), byte(r.Definition))
+		if r.Phase == runs.PhaseBlocked {
+			h.Blocked.add(lease)
+		}
+	}
+
+	for _, lease := range req.Denied {
+		h.Denied.add(lease)
+	}
+	if h.Denied.Count+h.Blocked.Count > 0 {
+		h.Client = truncate(req.Client, leases.MaxName)
+	}
+	return h
+}
+
+// report returns that of the job at an index.
+func (h heartbeat) report(index int) runs.Report {
+	if len(h.Reports) < (index+1)*reportSize {
+		return runs.Report{}
+	}
+
+	b := h.Reports[index*reportSize:]
+	return runs.Report{Phase: runs.Phase(b[0]), Definition: uint32(b[1])<<16 | uint32(b[2])<<8 | uint32(b[3])}
+}
+
+// size returns roughly the number of bytes that depend on the jobs.
+func (h heartbeat) size() int {
+	return len(h.Jobs) + len(h.Reports) + (len(h.Denied.Names)+len(h.Blocked.Names))*maxOwner
+}
+
+// sameReports reports whether two heartbeats of a scheduler say the same about its jobs.
+func (h heartbeat) sameReports(o heartbeat) bool {
+	return bytes.Equal(h.Jobs, o.Jobs) && bytes.Equal(h.Reports, o.Reports) &&
+		h.ReloadFailed == o.ReloadFailed && h.Denied.Count == o.Denied.Count
 }
 
 // loadSchedulers returns the live schedulers. A damaged register has none until their next heartbeats.
@@ -69,15 +132,42 @@ func (l *schedulerList) add(batch map[string]heartbeat) {
 	}
 }
 
-// index returns a function that finds the schedulers of a job.
-func (l schedulerList) index() func(lease string) []leases.Owner {
-	byJob := map[string][]leases.Owner{}
+// scheduler is a process that sends heartbeats, with its report on one job.
+type scheduler struct {
+	runs.Report
+	owner        leases.Owner
+	reloadFailed bool
+}
+
+// index returns a function that finds the schedulers of a job, in any phase.
+func (l schedulerList) index() func(lease string) []scheduler {
+	byJob := map[string][]scheduler{}
 	for _, id := range slices.Sorted(maps.Keys(l.ByID)) {
-		for job := range slices.Chunk(l.ByID[id].Jobs, shortID) {
-			byJob[string(job)] = append(byJob[string(job)], l.ByID[id].Owner)
+		h := l.ByID[id]
+		for i := range len(h.Jobs) / shortID {
+			job := string(h.Jobs[i*shortID:][:shortID])
+			byJob[job] = append(byJob[job], scheduler{h.report(i), h.Owner, h.ReloadFailed})
 		}
 	}
-	return func(lease string) []leases.Owner { return byJob[string(jobID(lease)[:shortID])] }
+	return func(lease string) []scheduler { return byJob[string(jobID(lease)[:shortID])] }
+}
+
+// unscheduled returns the jobs that the schedulers cannot schedule.
+func (l schedulerList) unscheduled() (all []runs.Unscheduled) {
+	for _, id := range slices.Sorted(maps.Keys(l.ByID)) {
+		h := l.ByID[id]
+		add := func(jobs someJobs, denied bool) {
+			if jobs.Count > 0 {
+				all = append(all, runs.Unscheduled{
+					Client: h.Client, Scheduler: h.Owner, Denied: denied, Count: jobs.Count, Names: jobs.Names,
+				})
+			}
+		}
+
+		add(h.Denied, true)
+		add(h.Blocked, false)
+	}
+	return all
 }
 
 // heartbeatQueue lets all heartbeats that a member gets share a write.
@@ -99,14 +189,14 @@ func (q *heartbeatQueue) add(id string, h heartbeat) (start bool) {
 	}
 	old, listed := q.stored[id]
 	const overhead = 128
-	if size := len(h.Jobs) - len(q.pending[id].Jobs); size > 0 {
-		if q.bytes > arbiter.MaxData && (!listed || len(h.Jobs) > len(old.Jobs)) {
+	if size := h.size() - q.pending[id].size(); size > 0 {
+		if q.bytes > arbiter.MaxData && (!listed || h.size() > old.size()) {
 			return false
 		}
 		q.bytes += size + overhead
 	}
 	q.pending[id] = h
-	q.due = q.due || !bytes.Equal(old.Jobs, h.Jobs) || toTime(h.At).Sub(toTime(old.At)).Abs() >= heartbeatAge
+	q.due = q.due || !h.sameReports(old) || toTime(h.At).Sub(toTime(old.At)).Abs() >= heartbeatAge
 	start, q.writing = q.due && !q.writing, q.due || q.writing
 	return start
 }
@@ -136,14 +226,16 @@ func (s *Store) Heartbeat(ctx context.Context, req runs.Heartbeat) (map[string]u
 	if err != nil { // the scheduler tries a member that reaches the arbiter
 		return nil, err
 	}
-	h, versions := heartbeat{Owner: shorten(req.Owner), At: toMillis(s.now())}, map[string]uint32{}
+
+	versions := map[string]uint32{}
 	for _, lease := range req.Leases {
-		h.Jobs = append(h.Jobs, jobID(lease)[:shortID]...)
 		if n := counts[bucketOf(lease)]; n != 0 {
 			versions[lease] = n
 		}
 	}
-	if h.Jobs != nil && s.heartbeats.add(req.ID.String(), h) {
+
+	hasJobs := len(req.Leases)+len(req.Denied) > 0
+	if hasJobs && s.heartbeats.add(req.ID.String(), newHeartbeat(req, s.now())) {
 		go s.writeHeartbeats()
 	}
 	return versions, nil
@@ -170,41 +262,4 @@ func (s *Store) writeHeartbeats() {
 			return
 		}
 	}
-}
-
-// site is a place that has scheduled a job.
-type site struct {
-	Name     string `json:"name"`
-	CalledAt int64  `json:"called,omitempty"` // Unix milliseconds; 0 if its last caller sends heartbeats
-}
-
-// addSite records the site of a request.
-func (j *jobState) addSite(req runs.ScheduleRequest, now time.Time) {
-	added := site{Name: truncate(req.Site, maxOwner)}
-	if !req.Continuous {
-		added.CalledAt = toMillis(now)
-	}
-	if i := slices.IndexFunc(j.Sites, func(s site) bool { return s.Name == added.Name }); i < 0 {
-		j.Sites = head(slices.Insert(j.Sites, 0, added), maxSites)
-	} else if toTime(added.CalledAt).Sub(toTime(j.Sites[i].CalledAt)).Abs() >= callPrecision {
-		j.Sites[i] = added
-	}
-}
-
-// sites returns the job's sites, given its live schedulers.
-func (j *jobState) sites(schedulers []leases.Owner, now time.Time) []runs.Site {
-	s, byName := parse(j.expr()), map[string]runs.Site{}
-	for _, site := range j.Sites {
-		called := toTime(site.CalledAt)
-		live := s != nil && !called.IsZero() && j.latestLate(s, now).Sub(called) <= runs.MaxSkew
-		if live || site.Name != "" || len(j.Sites) == 1 { // or its schedulers have since been given a site
-			byName[site.Name] = runs.Site{Name: site.Name, LastCall: called, Live: live}
-		}
-	}
-	for _, o := range schedulers {
-		site := byName[o.Site]
-		site.Name, site.Live, site.Schedulers = o.Site, true, head(append(site.Schedulers, o), maxSites)
-		byName[o.Site] = site
-	}
-	return slices.SortedFunc(maps.Values(byName), func(a, b runs.Site) int { return cmp.Compare(a.Name, b.Name) })
 }

@@ -46,7 +46,7 @@ type Leases interface {
 	VerifyProof(leases.Ref, leases.Proof) error
 }
 
-// Config configures a Store. Rule, Quota and Rules are optional.
+// Config configures a Store. Rule, Quota, Sites and Rules are optional.
 type Config struct {
 	// Arbiter returns the registers, or the reason why there are none.
 	Arbiter   func() (arbiter.Store, error)
@@ -60,6 +60,8 @@ type Config struct {
 	Rule func(context.Context) string
 	// Quota returns the quota of a request's caller for a lease, or nil.
 	Quota func(ctx context.Context, lease string) *leases.Quota
+	// Sites returns the site of each member, whether or not it is reachable.
+	Sites func() []string
 	Rules rules.Set
 }
 

@@ -101,24 +101,28 @@ func (s *Store) checkTrigger(ctx context.Context, req runs.TriggerRequest) (all 
 	}
 	live, err := s.loadSchedulers(ctx)
 	now, id, schedule := s.now(), cmp.Or(req.ID, runs.NewTriggerID()), parse(c.job.expr())
+	sites := liveSites(live.index()(req.Lease))
 	switch {
 	case err != nil:
 		return nil, err
-	case schedule == nil || len(live.index()(req.Lease)) == 0:
+	case schedule == nil || len(sites) == 0:
 		key := runs.ManualPrefix + id
 		if !req.From.IsZero() {
 			key = runs.ScheduledKey(req.From)
 		}
 		return nil, errs.Errorf(leases.ErrInvalid, "no coordd cron is running job %q; start one, or run the job "+
 			"yourself with coordd run %[1]q --once %s -- COMMAND", req.Lease, key)
+	case req.Site != "" && !slices.Contains(sites, req.Site):
+		return nil, errs.Errorf(leases.ErrInvalid,
+			"no coordd cron is running job %q at site %.64q; coordd job show lists its sites", req.Lease, req.Site)
 	case req.From.IsZero():
-		return []runs.Trigger{{ID: id, Key: runs.ManualPrefix + id, At: now}}, nil
+		return []runs.Trigger{{ID: id, Key: runs.ManualPrefix + id, At: now, Site: req.Site}}, nil
 	case now.Sub(req.From) > s.cfg.Retention:
 		return nil, errs.Errorf(leases.ErrInvalid, "records from before %s may have expired, so a completed time "+
 			"could run again; to accept that, use coordd run --once", runs.ScheduledKey(now.Add(-s.cfg.Retention)))
 	}
 	for _, at := range c.job.between(req.From, req.To, runs.MaxTriggers+1) {
-		t := runs.Trigger{ID: id, Key: runs.ScheduledKey(at), At: now}
+		t := runs.Trigger{ID: id, Key: runs.ScheduledKey(at), At: now, Site: req.Site}
 		if at.After(now) {
 			return nil, errs.Errorf(leases.ErrInvalid, "the time %s has not come; the latest one is %s",
 				t.Key, runs.ScheduledKey(schedule.Latest(now)))
@@ -130,6 +134,16 @@ func (s *Store) checkTrigger(ctx context.Context, req runs.TriggerRequest) (all 
 			"job %q was not scheduled then; give a date, or a time that coordd job runs lists", req.Lease)
 	}
 	return all, s.checkStartable(ctx, req.Lease, c, all)
+}
+
+// liveSites returns the site of each live scheduler.
+func liveSites(schedulers []scheduler) (sites []string) {
+	for _, p := range schedulers {
+		if p.Phase.Live() {
+			sites = append(sites, p.owner.Site)
+		}
+	}
+	return sites
 }
 
 // checkStartable fails if one of the triggers' times needs a clear. It names the latest, so that the operator knows
@@ -169,10 +183,35 @@ func (s *Store) advanceTriggers(ctx context.Context, lease string, j job) (job, 
 		return j, nil
 	}
 	first := j.Triggers[0]
-	if b, err := s.load(ctx, lease, bucketOf(first.Key)); err != nil || !first.Done(b.get(first.Key)) {
+	b, err := s.load(ctx, lease, bucketOf(first.Key))
+	if err != nil {
 		return j, err
 	}
-	return s.removeTrigger(ctx, lease, first.ID, first.Key)
+
+	if first.Done(b.get(first.Key)) {
+		return s.removeTrigger(ctx, lease, first.ID, first.Key)
+	}
+	if first.Site != "" {
+		return s.dropIfSiteLost(ctx, lease, j, first.Site)
+	}
+	return j, nil
+}
+
+// dropIfSiteLost removes the triggers for a site that cannot run them, because they would hold up all later ones.
+func (s *Store) dropIfSiteLost(ctx context.Context, lease string, j job, site string) (job, error) {
+	live, err := s.loadSchedulers(ctx)
+	if err != nil {
+		return j, err
+	}
+
+	mayRun := func(p scheduler) bool { return p.owner.Site == site && p.Phase != runs.PhaseBlocked }
+	if slices.ContainsFunc(live.index()(lease), mayRun) {
+		return j, nil
+	}
+
+	return s.changeJob(ctx, lease, func(j *job) {
+		j.Triggers = slices.DeleteFunc(j.Triggers, func(t runs.Trigger) bool { return t.Site == site })
+	})
 }
 
 func (s *Store) removeTrigger(ctx context.Context, lease, id, key string) (job, error) {

@@ -107,7 +107,7 @@ func (v *statusView) addJobs(ctx context.Context, records runs.Backend) {
 		}
 		return
 	}
-	if cause := jobcmd.DescribeProblems(list.Jobs); cause != "" {
+	if cause := jobcmd.DescribeProblems(list); cause != "" {
 		v.verdict.Problems = append(v.verdict.Problems,
 			&coorddv1.Problem{Cause: cause, NextStep: "run coordd job list, then coordd job show JOB"})
 	}

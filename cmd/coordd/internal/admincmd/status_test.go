@@ -212,7 +212,8 @@ func TestStatusMentionsJobs(t *testing.T) {
 	}{
 		{listedJobs{err: leases.ErrDenied}, `reachable\nsurvives: loss of aws, loss of azure\n$`},
 		{listedJobs{err: leases.ErrUnavailable}, `schedulers are unknown\)\nunknown, because`},
-		{listedJobs{jobs: job(up)}, `reachable\nsurvives: loss of aws, loss of azure\n1 ok$`},
+		{listedJobs{jobs: job(up, runs.Site{Name: "azure", Live: true})}, `reachable\nsurvives: loss of aws, loss of azure\n1 ok$`},
+		{listedJobs{jobs: job(up)}, `reachable\nsurvives: loss of aws \(except job "j".* azure\n1 ok$`},
 		{listedJobs{jobs: job(up, lost)}, `(?s)warning: job "j" has lost.* aws \(except job "j".* azure\n1 site lost$`},
 		{listedJobs{jobs: slices.Repeat(job(up, lost), 1000)}, `(?s)^.{0,250}1000 jobs need.* aws \(except 1000 jobs`},
 	} {

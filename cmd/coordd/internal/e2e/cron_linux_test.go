@@ -364,11 +364,8 @@ func TestNestedCommandsStayInTheJobsCluster(t *testing.T) {
 func TestCronWithTwoSchedulesRunsEachPeriodOnce(t *testing.T) {
 	integration(t, light)
 	addr, log := devCluster(t), filepath.Join(t.TempDir(), "log")
-	var schedulers []*process
 	for _, schedule := range []string{"0/4 * * * * *", "1/4 * * * * *"} {
-		schedulers = append(schedulers,
-			launch(t, "cron", "billing", schedule, "--addr", addr,
-				"--", "sh", "-c", "echo $COORDD_SCHEDULED_TIME >>"+log))
+		launch(t, "cron", "billing", schedule, "--addr", addr, "--", "sh", "-c", "echo $COORDD_SCHEDULED_TIME >>"+log)
 	}
 	var keys []string
 	eventually(t, time.Minute, "three runs", func() bool {
@@ -383,5 +380,27 @@ func TestCronWithTwoSchedulesRunsEachPeriodOnce(t *testing.T) {
 	if len(periods) != len(keys) {
 		t.Errorf("got %v, want one run in each period", keys)
 	}
-	schedulers[0].waitOutput("give all of its schedulers the same one", time.Minute)
+	eventually(t, time.Minute, "the check reports the difference", func() bool {
+		got := command(t, "job", "list", "--check", "--addr", addr)
+		return got.code == 1 && strings.Contains(got.stdout, "has schedulers that differ")
+	})
+}
+
+func TestTriggerRunsAtTheGivenSite(t *testing.T) {
+	integration(t, light)
+	addr := devCluster(t)
+	for site, delay := range map[string]string{"preferred": "0s", "standby": "3s"} {
+		launch(t, "cron", "billing", "@yearly", "--addr", addr, "--site", site, "--start-delay", delay, "--", "true")
+	}
+	eventually(t, time.Minute, "both sites are up", func() bool {
+		return strings.Contains(command(t, "job", "list", "--addr", addr).stdout, "preferred up, standby up")
+	})
+
+	p := launch(t, "job", "trigger", "billing", "--site", "standby", "--wait", "--addr", addr)
+	if code := p.wait(time.Minute); code != 0 {
+		t.Fatalf("the trigger exited with %d", code)
+	}
+	if all := listRuns(t, addr, "billing"); len(all) != 1 || all[0].Owner.Site != "standby" {
+		t.Errorf("got %v, want one run at the standby", all)
+	}
 }

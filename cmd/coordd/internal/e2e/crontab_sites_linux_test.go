@@ -203,6 +203,7 @@ func TestCrontabRunsEachTimeOnceAtTwoSites(t *testing.T) {
 		}
 	}
 	reload("MAILTO=ops", "the previous jobs stay in effect")
+	c.await("the list shows the failed reload", func() bool { return strings.Contains(c.job("list"), "failed to reload") })
 	c.holder("edited")
 	c.holder("removed")
 	site := c.holder("deployed")

@@ -118,7 +118,10 @@ func newRemove() *cobra.Command {
 		Short: "Forget a retired job, or one of its sites",
 		Long: `Removes JOB from the list, the metrics and the status page, and forgets its schedule.
 Stop its schedulers first, or its next run adds it again. Its completed keys stay
-completed.`,
+completed.
+
+With --site, it only stops expecting a scheduler there. Use that to retire a site, or
+to declare that a job is meant to run at only one.`,
 		Example: `  coordd job remove billing
   coordd job remove billing --site azure`,
 		Args: cobra.ExactArgs(1),

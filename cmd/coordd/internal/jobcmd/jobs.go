@@ -28,7 +28,9 @@ func newList() *cobra.Command {
 		Short: "List jobs",
 		Long: `Lists jobs with their state, schedulers by site, last outcome and next time. A state in
 capitals needs attention, and a line below the table says why. A site is "up" if a
-scheduler runs there, and "external" if something else, such as cron, starts each run.`,
+scheduler runs there, "draining" while that stops, and "external" if something else,
+such as cron, starts each run. Jobs that a scheduler cannot schedule, as when the policy
+denies them, follow the table. With PREFIX, only those of your own client do.`,
 		Example: `  coordd job list
   coordd job list billing/ --check`,
 		Args: cobra.MaximumNArgs(1),
@@ -36,13 +38,13 @@ scheduler runs there, and "external" if something else, such as cron, starts eac
 			var list runs.JobList
 			err := op.PrintCall(cmd, func(ctx context.Context, c *transport.Conn) (_ cli.Document, err error) {
 				list, err = c.Runs().Jobs(ctx, cli.OptionalArg(args))
-				view := jobsView{Jobs: []jobView{}, Pause: list.Pause}
+				view := jobsView{Jobs: []jobView{}, Pause: list.Pause, Unscheduled: list.Unscheduled}
 				for _, j := range list.Jobs {
 					view.Jobs = append(view.Jobs, viewJob(runs.JobDetails{Job: j}, list.Pause))
 				}
 				return view, err
 			})
-			switch problems := DescribeProblems(list.Jobs); {
+			switch problems := DescribeProblems(list); {
 			case err != nil || !check:
 				return err
 			case list.Pause.Err() != nil || problems != "":
@@ -58,16 +60,20 @@ scheduler runs there, and "external" if something else, such as cron, starts eac
 }
 
 // DescribeProblems names the first jobs that need attention in one line, or returns "" if there are none.
-func DescribeProblems(jobs []runs.Job) string {
+func DescribeProblems(list runs.JobList) string {
 	const limit = 3
 	var all []string
-	for _, j := range jobs {
+	for _, j := range list.Jobs {
 		if problems := j.Problems(); len(problems) > 0 {
 			all = append(all, fmt.Sprintf("job %q %s", j.Lease, cli.Printable(strings.Join(problems, " and "))))
 		}
 	}
 	if len(all) > limit {
 		all = append(all[:limit], fmt.Sprintf("%d jobs need attention in all", len(all)))
+	}
+
+	for _, u := range list.Unscheduled[:min(len(list.Unscheduled), limit)] {
+		all = append(all, cli.Printable(u.String()))
 	}
 	return strings.Join(all, "; ")
 }
@@ -145,6 +151,8 @@ func (j jobView) WriteText(w io.Writer) {
 
 func siteState(s runs.Site) string {
 	switch {
+	case s.Draining:
+		return "draining"
 	case !s.Live:
 		return "LOST"
 	case len(s.Schedulers) == 0: // it has called for the last time, but no known process waits for the next
@@ -165,17 +173,20 @@ func join[T any](items []T, text func(T) string) string {
 type jobsView struct {
 	Jobs  []jobView  `json:"jobs"`
 	Pause runs.Pause `json:"pause,omitzero"` // of all jobs
+
+	Unscheduled []runs.Unscheduled `json:"unscheduled,omitempty"`
 }
 
 func (v jobsView) WriteText(w io.Writer) {
 	defer writePause(w, v.Pause, timeFormat{})
+	defer v.writeUnscheduled(w)
 	if len(v.Jobs) == 0 {
 		fmt.Fprintln(w, "no jobs found; start one with coordd cron, or coordd run with --schedule or --once")
 		return
 	}
 	cli.WriteTable(w, "JOB\tSTATE\tSCHEDULE\tSCHEDULERS\tLAST KEY\tOUTCOME\tLAST SUCCESS\tNEXT DUE", v.Jobs, v.row)
 	for _, j := range v.Jobs {
-		if problems := DescribeProblems([]runs.Job{j.Job}); problems != "" {
+		if problems := DescribeProblems(runs.JobList{Jobs: []runs.Job{j.Job}}); problems != "" {
 			fmt.Fprintln(w, problems)
 		}
 		if j.Pause.Manual { // any other pause is a problem
@@ -184,6 +195,12 @@ func (v jobsView) WriteText(w io.Writer) {
 		for _, warning := range j.Warnings {
 			fmt.Fprintln(w, "warning:", warning)
 		}
+	}
+}
+
+func (v jobsView) writeUnscheduled(w io.Writer) {
+	for _, u := range v.Unscheduled {
+		fmt.Fprintln(w, cli.Printable(u.String()))
 	}
 }
 

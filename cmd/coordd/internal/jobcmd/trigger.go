@@ -25,6 +25,7 @@ func newTrigger() *cobra.Command {
 	var (
 		op           cli.ClientCall
 		at, from, to timeArg
+		site         string
 		wait         bool
 	)
 	cmd := &cobra.Command{
@@ -32,8 +33,12 @@ func newTrigger() *cobra.Command {
 		Short: "Run a job now, or run past scheduled times",
 		Long: `Asks a coordd cron that schedules JOB for an extra run. With --time, or --from and
 --to, it runs those scheduled times in order, except for completed ones. A date means
-that whole day in the job's time zone. An accepted request survives the loss of a site.`,
+that whole day in the job's time zone. An accepted request survives the loss of a site.
+
+With --site, only that site runs it, which tests a standby. Such a request is dropped
+if the site loses its schedulers.`,
 		Example: `  coordd job trigger billing --wait
+  coordd job trigger billing --site azure --wait
   coordd job trigger billing --time 2026-12-25T02:00:00Z
   coordd job trigger billing --from 2026-12-20 --to 2026-12-24`,
 		Args: cobra.ExactArgs(1),
@@ -41,18 +46,19 @@ that whole day in the job's time zone. An accepted request survives the loss of 
 			if from.at.IsZero() != to.at.IsZero() || !at.at.IsZero() && !from.at.IsZero() {
 				return cli.Usagef("use either --time, or both --from and --to")
 			}
-			return trigger(cmd, &op, args[0], cmp.Or(at, from), cmp.Or(at, to), wait)
+			req := runs.TriggerRequest{Lease: args[0], ID: runs.NewTriggerID(), Site: site}
+			return trigger(cmd, &op, req, cmp.Or(at, from), cmp.Or(at, to), wait)
 		},
 	}
 	cmd.Flags().Var(&at, "time", "scheduled time to run")
 	cmd.Flags().Var(&from, "from", "start of a range of scheduled times")
 	cmd.Flags().Var(&to, "to", "end of that range, inclusive")
+	cmd.Flags().StringVar(&site, "site", "", "`name` of the only site that may run it")
 	cmd.Flags().BoolVar(&wait, "wait", false, "wait for the runs, and exit 1 unless all are completed")
 	return op.Register(withoutEnv(cmd))
 }
 
-func trigger(cmd *cobra.Command, op *cli.ClientCall, name string, from, to timeArg, wait bool) error {
-	req := runs.TriggerRequest{Lease: name, ID: runs.NewTriggerID()}
+func trigger(cmd *cobra.Command, op *cli.ClientCall, req runs.TriggerRequest, from, to timeArg, wait bool) error {
 	if from.isDate == to.isDate { // otherwise their order depends on the zone
 		req.From, req.To = from.at, to.at
 	}
@@ -62,7 +68,7 @@ func trigger(cmd *cobra.Command, op *cli.ClientCall, name string, from, to timeA
 
 	zone := time.UTC
 	if !from.at.IsZero() {
-		job, err := readJob(cmd.Context(), &op.ClientFlags, name)
+		job, err := readJob(cmd.Context(), &op.ClientFlags, req.Lease)
 		if err != nil {
 			return err
 		}

@@ -44,6 +44,11 @@ func (j *cronJob) loop(ctx context.Context, c *client.Client) error {
 	if j.group == nil {
 		j.group = scheduler.NewGroup(c, j.owner())
 		go j.group.SendHeartbeats(ctx)
+
+		j.group.Add(j.name, j.definition())
+		j.onDrain = func() { j.group.Drain(j.name) }
+		defer j.group.Flush(ctx)
+		defer j.group.Drain(j.name)
 	}
 	if j.scheduler == nil {
 		j.scheduler = scheduler.New(j.group, j.schedulerConfig())
@@ -56,6 +61,12 @@ func (j *cronJob) loop(ctx context.Context, c *client.Client) error {
 
 	j.infof("cron %s: stopped by a signal", j.name)
 	return j.routineExit(0, nil)
+}
+
+// definition leaves out the flags that may differ by site on purpose, such as hooks, directories and the TTL.
+func (j *cronJob) definition() uint32 {
+	work := slices.Concat(j.argv, []string{j.entry.Input}, j.entry.Env)
+	return scheduler.Definition(j.schedule.Schedule, j.policy, j.atMost, work...)
 }
 
 func (j *cronJob) schedulerConfig() scheduler.Config {

@@ -62,6 +62,7 @@ type job struct {
 	// startAttempt, if set, replaces Client.StartRun.
 	startAttempt func(context.Context, *client.Client, *client.Lease) (runs.Run, bool, error)
 	expired      func() bool    // see scheduler.Attempt; may be nil
+	onDrain      func()         // called when a drain begins; may be nil
 	backend      leases.Backend // nil without a connection of its own
 	// Tests in virtual time set these to replace clock.System and supervisor.Start.
 	clock clock.Clock

@@ -93,6 +93,58 @@ func (RunOutcome) EnumDescriptor() ([]byte, []int) {
 	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{0}
 }
 
+type SchedulerPhase int32
+
+const (
+	SchedulerPhase_SCHEDULER_PHASE_UNSPECIFIED SchedulerPhase = 0 // it will run the job's next time
+	SchedulerPhase_SCHEDULER_PHASE_STOPPING    SchedulerPhase = 1 // it was asked to stop less than 30 s ago
+	SchedulerPhase_SCHEDULER_PHASE_DRAINING    SchedulerPhase = 2 // it was asked to stop earlier, and waits for a run
+	SchedulerPhase_SCHEDULER_PHASE_BLOCKED     SchedulerPhase = 3 // an error keeps it from scheduling the job
+)
+
+// Enum value maps for SchedulerPhase.
+var (
+	SchedulerPhase_name = map[int32]string{
+		0: "SCHEDULER_PHASE_UNSPECIFIED",
+		1: "SCHEDULER_PHASE_STOPPING",
+		2: "SCHEDULER_PHASE_DRAINING",
+		3: "SCHEDULER_PHASE_BLOCKED",
+	}
+	SchedulerPhase_value = map[string]int32{
+		"SCHEDULER_PHASE_UNSPECIFIED": 0,
+		"SCHEDULER_PHASE_STOPPING":    1,
+		"SCHEDULER_PHASE_DRAINING":    2,
+		"SCHEDULER_PHASE_BLOCKED":     3,
+	}
+)
+
+func (x SchedulerPhase) Enum() *SchedulerPhase {
+	p := new(SchedulerPhase)
+	*p = x
+	return p
+}
+
+func (x SchedulerPhase) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (SchedulerPhase) Descriptor() protoreflect.EnumDescriptor {
+	return file_coordd_v1_runs_proto_enumTypes[1].Descriptor()
+}
+
+func (SchedulerPhase) Type() protoreflect.EnumType {
+	return &file_coordd_v1_runs_proto_enumTypes[1]
+}
+
+func (x SchedulerPhase) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use SchedulerPhase.Descriptor instead.
+func (SchedulerPhase) EnumDescriptor() ([]byte, []int) {
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{1}
+}
+
 // Run is the latest attempt for a key.
 type Run struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
@@ -334,6 +386,8 @@ type JobSite struct {
 	Live           bool                   `protobuf:"varint,2,opt,name=live,proto3" json:"live,omitempty"`                                               // it has a scheduler, or has called for the latest time that should have started
 	Schedulers     []*Owner               `protobuf:"bytes,3,rep,name=schedulers,proto3" json:"schedulers,omitempty"`                                    // the processes that send heartbeats
 	LastCallUnixMs int64                  `protobuf:"varint,4,opt,name=last_call_unix_ms,json=lastCallUnixMs,proto3" json:"last_call_unix_ms,omitempty"` // of ScheduleJob without continuous, to within 30 s; 0: none
+	Draining       bool                   `protobuf:"varint,5,opt,name=draining,proto3" json:"draining,omitempty"`                                       // its schedulers are stopping; it stays live for the time that a restart takes
+	ReloadFailed   bool                   `protobuf:"varint,6,opt,name=reload_failed,json=reloadFailed,proto3" json:"reload_failed,omitempty"`           // a scheduler could not reload its file, and keeps the previous jobs
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -396,12 +450,27 @@ func (x *JobSite) GetLastCallUnixMs() int64 {
 	return 0
 }
 
+func (x *JobSite) GetDraining() bool {
+	if x != nil {
+		return x.Draining
+	}
+	return false
+}
+
+func (x *JobSite) GetReloadFailed() bool {
+	if x != nil {
+		return x.ReloadFailed
+	}
+	return false
+}
+
 // Trigger is a key that an operator has asked to run.
 type Trigger struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // of the request
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	AtUnixMs      int64                  `protobuf:"varint,3,opt,name=at_unix_ms,json=atUnixMs,proto3" json:"at_unix_ms,omitempty"` // when the request was accepted
+	Site          string                 `protobuf:"bytes,4,opt,name=site,proto3" json:"site,omitempty"`                            // if set, only a scheduler at this site may run it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -455,6 +524,13 @@ func (x *Trigger) GetAtUnixMs() int64 {
 		return x.AtUnixMs
 	}
 	return 0
+}
+
+func (x *Trigger) GetSite() string {
+	if x != nil {
+		return x.Site
+	}
+	return ""
 }
 
 // RunFailure describes an attempt that failed or was interrupted.
@@ -533,11 +609,15 @@ type Job struct {
 	Failing           bool                   `protobuf:"varint,10,opt,name=failing,proto3" json:"failing,omitempty"`                                                    // the latest attempt that has ended failed or was interrupted
 	DueAtChangeUnixMs int64                  `protobuf:"varint,11,opt,name=due_at_change_unix_ms,json=dueAtChangeUnixMs,proto3" json:"due_at_change_unix_ms,omitempty"` // it stays due until the first time of a changed schedule
 	Sites             []*JobSite             `protobuf:"bytes,12,rep,name=sites,proto3" json:"sites,omitempty"`                                                         // sorted by name; ScheduleJob omits this field and the next two
-	State             string                 `protobuf:"bytes,13,opt,name=state,proto3" json:"state,omitempty"`                                                         // the first of: paused, no scheduler, gave up, overdue, failing, incomplete, site lost, ok
-	Problems          []string               `protobuf:"bytes,14,rep,name=problems,proto3" json:"problems,omitempty"`                                                   // why it needs attention, such as "has no scheduler"
-	IncompleteUnixMs  int64                  `protobuf:"varint,15,opt,name=incomplete_unix_ms,json=incompleteUnixMs,proto3" json:"incomplete_unix_ms,omitempty"`        // the latest time that was reported as missed or given up in the last 24 hours, or 0
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The first of: paused, no scheduler, gave up, overdue, failing, incomplete, site lost, reload failed,
+	// schedulers differ, one site, draining, ok.
+	State            string   `protobuf:"bytes,13,opt,name=state,proto3" json:"state,omitempty"`
+	Problems         []string `protobuf:"bytes,14,rep,name=problems,proto3" json:"problems,omitempty"`                                            // why it needs attention, such as "has no scheduler"
+	IncompleteUnixMs int64    `protobuf:"varint,15,opt,name=incomplete_unix_ms,json=incompleteUnixMs,proto3" json:"incomplete_unix_ms,omitempty"` // the latest time that was reported as missed or given up in the last 24 hours, or 0
+	SchedulersDiffer bool     `protobuf:"varint,16,opt,name=schedulers_differ,json=schedulersDiffer,proto3" json:"schedulers_differ,omitempty"`   // its live schedulers have different definitions
+	MissingSites     []string `protobuf:"bytes,17,rep,name=missing_sites,json=missingSites,proto3" json:"missing_sites,omitempty"`                // if it is scheduled at only one site, the members' other sites
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Job) Reset() {
@@ -675,6 +755,105 @@ func (x *Job) GetIncompleteUnixMs() int64 {
 	return 0
 }
 
+func (x *Job) GetSchedulersDiffer() bool {
+	if x != nil {
+		return x.SchedulersDiffer
+	}
+	return false
+}
+
+func (x *Job) GetMissingSites() []string {
+	if x != nil {
+		return x.MissingSites
+	}
+	return nil
+}
+
+// UnscheduledJobs are jobs that one scheduler cannot schedule. They may be missing from the list of jobs.
+type UnscheduledJobs struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Client        string                 `protobuf:"bytes,1,opt,name=client,proto3" json:"client,omitempty"` // the scheduler's subject; empty without TLS
+	Scheduler     *Owner                 `protobuf:"bytes,2,opt,name=scheduler,proto3" json:"scheduler,omitempty"`
+	Denied        bool                   `protobuf:"varint,3,opt,name=denied,proto3" json:"denied,omitempty"` // by the policy; otherwise the scheduler's log has the cause
+	Count         uint32                 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
+	Names         []string               `protobuf:"bytes,5,rep,name=names,proto3" json:"names,omitempty"`     // of the first three
+	Problem       string                 `protobuf:"bytes,6,opt,name=problem,proto3" json:"problem,omitempty"` // all of this as a sentence
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UnscheduledJobs) Reset() {
+	*x = UnscheduledJobs{}
+	mi := &file_coordd_v1_runs_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UnscheduledJobs) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UnscheduledJobs) ProtoMessage() {}
+
+func (x *UnscheduledJobs) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_v1_runs_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UnscheduledJobs.ProtoReflect.Descriptor instead.
+func (*UnscheduledJobs) Descriptor() ([]byte, []int) {
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *UnscheduledJobs) GetClient() string {
+	if x != nil {
+		return x.Client
+	}
+	return ""
+}
+
+func (x *UnscheduledJobs) GetScheduler() *Owner {
+	if x != nil {
+		return x.Scheduler
+	}
+	return nil
+}
+
+func (x *UnscheduledJobs) GetDenied() bool {
+	if x != nil {
+		return x.Denied
+	}
+	return false
+}
+
+func (x *UnscheduledJobs) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *UnscheduledJobs) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+func (x *UnscheduledJobs) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
 type StartRunRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Lease         string                 `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
@@ -691,7 +870,7 @@ type StartRunRequest struct {
 
 func (x *StartRunRequest) Reset() {
 	*x = StartRunRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[6]
+	mi := &file_coordd_v1_runs_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -703,7 +882,7 @@ func (x *StartRunRequest) String() string {
 func (*StartRunRequest) ProtoMessage() {}
 
 func (x *StartRunRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[6]
+	mi := &file_coordd_v1_runs_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -716,7 +895,7 @@ func (x *StartRunRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartRunRequest.ProtoReflect.Descriptor instead.
 func (*StartRunRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{6}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *StartRunRequest) GetLease() string {
@@ -785,7 +964,7 @@ type StartRunResponse struct {
 
 func (x *StartRunResponse) Reset() {
 	*x = StartRunResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[7]
+	mi := &file_coordd_v1_runs_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -797,7 +976,7 @@ func (x *StartRunResponse) String() string {
 func (*StartRunResponse) ProtoMessage() {}
 
 func (x *StartRunResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[7]
+	mi := &file_coordd_v1_runs_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -810,7 +989,7 @@ func (x *StartRunResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartRunResponse.ProtoReflect.Descriptor instead.
 func (*StartRunResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{7}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *StartRunResponse) GetStarted() bool {
@@ -847,7 +1026,7 @@ type FinishRunRequest struct {
 
 func (x *FinishRunRequest) Reset() {
 	*x = FinishRunRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[8]
+	mi := &file_coordd_v1_runs_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -859,7 +1038,7 @@ func (x *FinishRunRequest) String() string {
 func (*FinishRunRequest) ProtoMessage() {}
 
 func (x *FinishRunRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[8]
+	mi := &file_coordd_v1_runs_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -872,7 +1051,7 @@ func (x *FinishRunRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishRunRequest.ProtoReflect.Descriptor instead.
 func (*FinishRunRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{8}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *FinishRunRequest) GetLease() string {
@@ -968,7 +1147,7 @@ type FinishRunResponse struct {
 
 func (x *FinishRunResponse) Reset() {
 	*x = FinishRunResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[9]
+	mi := &file_coordd_v1_runs_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -980,7 +1159,7 @@ func (x *FinishRunResponse) String() string {
 func (*FinishRunResponse) ProtoMessage() {}
 
 func (x *FinishRunResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[9]
+	mi := &file_coordd_v1_runs_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -993,7 +1172,7 @@ func (x *FinishRunResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishRunResponse.ProtoReflect.Descriptor instead.
 func (*FinishRunResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{9}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *FinishRunResponse) GetRun() *Run {
@@ -1015,7 +1194,7 @@ type ListRunsRequest struct {
 
 func (x *ListRunsRequest) Reset() {
 	*x = ListRunsRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[10]
+	mi := &file_coordd_v1_runs_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1027,7 +1206,7 @@ func (x *ListRunsRequest) String() string {
 func (*ListRunsRequest) ProtoMessage() {}
 
 func (x *ListRunsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[10]
+	mi := &file_coordd_v1_runs_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1040,7 +1219,7 @@ func (x *ListRunsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRunsRequest.ProtoReflect.Descriptor instead.
 func (*ListRunsRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{10}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListRunsRequest) GetLease() string {
@@ -1082,7 +1261,7 @@ type ListRunsResponse struct {
 
 func (x *ListRunsResponse) Reset() {
 	*x = ListRunsResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[11]
+	mi := &file_coordd_v1_runs_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1094,7 +1273,7 @@ func (x *ListRunsResponse) String() string {
 func (*ListRunsResponse) ProtoMessage() {}
 
 func (x *ListRunsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[11]
+	mi := &file_coordd_v1_runs_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1107,7 +1286,7 @@ func (x *ListRunsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRunsResponse.ProtoReflect.Descriptor instead.
 func (*ListRunsResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{11}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListRunsResponse) GetRuns() []*Run {
@@ -1141,7 +1320,7 @@ type ClearRunRequest struct {
 
 func (x *ClearRunRequest) Reset() {
 	*x = ClearRunRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[12]
+	mi := &file_coordd_v1_runs_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1153,7 +1332,7 @@ func (x *ClearRunRequest) String() string {
 func (*ClearRunRequest) ProtoMessage() {}
 
 func (x *ClearRunRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[12]
+	mi := &file_coordd_v1_runs_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1166,7 +1345,7 @@ func (x *ClearRunRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearRunRequest.ProtoReflect.Descriptor instead.
 func (*ClearRunRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{12}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ClearRunRequest) GetLease() string {
@@ -1192,7 +1371,7 @@ type ClearRunResponse struct {
 
 func (x *ClearRunResponse) Reset() {
 	*x = ClearRunResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[13]
+	mi := &file_coordd_v1_runs_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1204,7 +1383,7 @@ func (x *ClearRunResponse) String() string {
 func (*ClearRunResponse) ProtoMessage() {}
 
 func (x *ClearRunResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[13]
+	mi := &file_coordd_v1_runs_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1217,7 +1396,7 @@ func (x *ClearRunResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearRunResponse.ProtoReflect.Descriptor instead.
 func (*ClearRunResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{13}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ClearRunResponse) GetRun() *Run {
@@ -1241,7 +1420,7 @@ type ScheduleJobRequest struct {
 
 func (x *ScheduleJobRequest) Reset() {
 	*x = ScheduleJobRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[14]
+	mi := &file_coordd_v1_runs_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1253,7 +1432,7 @@ func (x *ScheduleJobRequest) String() string {
 func (*ScheduleJobRequest) ProtoMessage() {}
 
 func (x *ScheduleJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[14]
+	mi := &file_coordd_v1_runs_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1266,7 +1445,7 @@ func (x *ScheduleJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduleJobRequest.ProtoReflect.Descriptor instead.
 func (*ScheduleJobRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{14}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ScheduleJobRequest) GetLease() string {
@@ -1324,7 +1503,7 @@ type ScheduleJobResponse struct {
 
 func (x *ScheduleJobResponse) Reset() {
 	*x = ScheduleJobResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[15]
+	mi := &file_coordd_v1_runs_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1336,7 +1515,7 @@ func (x *ScheduleJobResponse) String() string {
 func (*ScheduleJobResponse) ProtoMessage() {}
 
 func (x *ScheduleJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[15]
+	mi := &file_coordd_v1_runs_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1349,7 +1528,7 @@ func (x *ScheduleJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduleJobResponse.ProtoReflect.Descriptor instead.
 func (*ScheduleJobResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{15}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ScheduleJobResponse) GetJob() *Job {
@@ -1396,7 +1575,7 @@ type ListJobsRequest struct {
 
 func (x *ListJobsRequest) Reset() {
 	*x = ListJobsRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[16]
+	mi := &file_coordd_v1_runs_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1408,7 +1587,7 @@ func (x *ListJobsRequest) String() string {
 func (*ListJobsRequest) ProtoMessage() {}
 
 func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[16]
+	mi := &file_coordd_v1_runs_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1421,7 +1600,7 @@ func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsRequest.ProtoReflect.Descriptor instead.
 func (*ListJobsRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{16}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListJobsRequest) GetPrefix() string {
@@ -1432,16 +1611,18 @@ func (x *ListJobsRequest) GetPrefix() string {
 }
 
 type ListJobsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Jobs          []*Job                 `protobuf:"bytes,1,rep,name=jobs,proto3" json:"jobs,omitempty"`
-	Pause         *Pause                 `protobuf:"bytes,2,opt,name=pause,proto3" json:"pause,omitempty"` // of all jobs
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Jobs  []*Job                 `protobuf:"bytes,1,rep,name=jobs,proto3" json:"jobs,omitempty"`
+	Pause *Pause                 `protobuf:"bytes,2,opt,name=pause,proto3" json:"pause,omitempty"` // of all jobs
+	// Those of the caller's own schedulers. Without a prefix, a caller that may read all names gets all.
+	Unscheduled   []*UnscheduledJobs `protobuf:"bytes,3,rep,name=unscheduled,proto3" json:"unscheduled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListJobsResponse) Reset() {
 	*x = ListJobsResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[17]
+	mi := &file_coordd_v1_runs_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1453,7 +1634,7 @@ func (x *ListJobsResponse) String() string {
 func (*ListJobsResponse) ProtoMessage() {}
 
 func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[17]
+	mi := &file_coordd_v1_runs_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1466,7 +1647,7 @@ func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsResponse.ProtoReflect.Descriptor instead.
 func (*ListJobsResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{17}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListJobsResponse) GetJobs() []*Job {
@@ -1483,17 +1664,24 @@ func (x *ListJobsResponse) GetPause() *Pause {
 	return nil
 }
 
+func (x *ListJobsResponse) GetUnscheduled() []*UnscheduledJobs {
+	if x != nil {
+		return x.Unscheduled
+	}
+	return nil
+}
+
 type RemoveJobRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Lease         string                 `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
-	Site          string                 `protobuf:"bytes,2,opt,name=site,proto3" json:"site,omitempty"` // if set, only forget that the job had a scheduler there
+	Site          string                 `protobuf:"bytes,2,opt,name=site,proto3" json:"site,omitempty"` // if set, only stop expecting a scheduler there
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RemoveJobRequest) Reset() {
 	*x = RemoveJobRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[18]
+	mi := &file_coordd_v1_runs_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1505,7 +1693,7 @@ func (x *RemoveJobRequest) String() string {
 func (*RemoveJobRequest) ProtoMessage() {}
 
 func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[18]
+	mi := &file_coordd_v1_runs_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1518,7 +1706,7 @@ func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobRequest.ProtoReflect.Descriptor instead.
 func (*RemoveJobRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{18}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RemoveJobRequest) GetLease() string {
@@ -1544,7 +1732,7 @@ type RemoveJobResponse struct {
 
 func (x *RemoveJobResponse) Reset() {
 	*x = RemoveJobResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[19]
+	mi := &file_coordd_v1_runs_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1556,7 +1744,7 @@ func (x *RemoveJobResponse) String() string {
 func (*RemoveJobResponse) ProtoMessage() {}
 
 func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[19]
+	mi := &file_coordd_v1_runs_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1569,7 +1757,7 @@ func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobResponse.ProtoReflect.Descriptor instead.
 func (*RemoveJobResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{19}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RemoveJobResponse) GetRemoved() bool {
@@ -1588,7 +1776,7 @@ type ResumeJobRequest struct {
 
 func (x *ResumeJobRequest) Reset() {
 	*x = ResumeJobRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[20]
+	mi := &file_coordd_v1_runs_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1600,7 +1788,7 @@ func (x *ResumeJobRequest) String() string {
 func (*ResumeJobRequest) ProtoMessage() {}
 
 func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[20]
+	mi := &file_coordd_v1_runs_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1613,7 +1801,7 @@ func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobRequest.ProtoReflect.Descriptor instead.
 func (*ResumeJobRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{20}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ResumeJobRequest) GetLease() string {
@@ -1632,7 +1820,7 @@ type ResumeJobResponse struct {
 
 func (x *ResumeJobResponse) Reset() {
 	*x = ResumeJobResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[21]
+	mi := &file_coordd_v1_runs_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1644,7 +1832,7 @@ func (x *ResumeJobResponse) String() string {
 func (*ResumeJobResponse) ProtoMessage() {}
 
 func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[21]
+	mi := &file_coordd_v1_runs_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1657,7 +1845,7 @@ func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobResponse.ProtoReflect.Descriptor instead.
 func (*ResumeJobResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{21}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ResumeJobResponse) GetEnded() *Pause {
@@ -1676,7 +1864,7 @@ type GetJobRequest struct {
 
 func (x *GetJobRequest) Reset() {
 	*x = GetJobRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[22]
+	mi := &file_coordd_v1_runs_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1688,7 +1876,7 @@ func (x *GetJobRequest) String() string {
 func (*GetJobRequest) ProtoMessage() {}
 
 func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[22]
+	mi := &file_coordd_v1_runs_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1701,7 +1889,7 @@ func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobRequest.ProtoReflect.Descriptor instead.
 func (*GetJobRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{22}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetJobRequest) GetLease() string {
@@ -1723,7 +1911,7 @@ type GetJobResponse struct {
 
 func (x *GetJobResponse) Reset() {
 	*x = GetJobResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[23]
+	mi := &file_coordd_v1_runs_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1735,7 +1923,7 @@ func (x *GetJobResponse) String() string {
 func (*GetJobResponse) ProtoMessage() {}
 
 func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[23]
+	mi := &file_coordd_v1_runs_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1748,7 +1936,7 @@ func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobResponse.ProtoReflect.Descriptor instead.
 func (*GetJobResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{23}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetJobResponse) GetJob() *Job {
@@ -1790,7 +1978,7 @@ type PauseJobRequest struct {
 
 func (x *PauseJobRequest) Reset() {
 	*x = PauseJobRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[24]
+	mi := &file_coordd_v1_runs_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1802,7 +1990,7 @@ func (x *PauseJobRequest) String() string {
 func (*PauseJobRequest) ProtoMessage() {}
 
 func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[24]
+	mi := &file_coordd_v1_runs_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1815,7 +2003,7 @@ func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobRequest.ProtoReflect.Descriptor instead.
 func (*PauseJobRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{24}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PauseJobRequest) GetLease() string {
@@ -1848,7 +2036,7 @@ type PauseJobResponse struct {
 
 func (x *PauseJobResponse) Reset() {
 	*x = PauseJobResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[25]
+	mi := &file_coordd_v1_runs_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1860,7 +2048,7 @@ func (x *PauseJobResponse) String() string {
 func (*PauseJobResponse) ProtoMessage() {}
 
 func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[25]
+	mi := &file_coordd_v1_runs_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1873,7 +2061,7 @@ func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobResponse.ProtoReflect.Descriptor instead.
 func (*PauseJobResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{25}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PauseJobResponse) GetPause() *Pause {
@@ -1889,13 +2077,14 @@ type TriggerJobRequest struct {
 	Id            string                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`                                      // up to 40 printable ASCII characters; keep it across retries. An extra run's key is manual-ID
 	FromUnixMs    int64                  `protobuf:"varint,3,opt,name=from_unix_ms,json=fromUnixMs,proto3" json:"from_unix_ms,omitempty"` // the scheduled times in this range, inclusive; both 0: an extra run
 	ToUnixMs      int64                  `protobuf:"varint,4,opt,name=to_unix_ms,json=toUnixMs,proto3" json:"to_unix_ms,omitempty"`
+	Site          string                 `protobuf:"bytes,5,opt,name=site,proto3" json:"site,omitempty"` // if set, only this site runs them, and they are dropped if it loses its schedulers
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TriggerJobRequest) Reset() {
 	*x = TriggerJobRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[26]
+	mi := &file_coordd_v1_runs_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1907,7 +2096,7 @@ func (x *TriggerJobRequest) String() string {
 func (*TriggerJobRequest) ProtoMessage() {}
 
 func (x *TriggerJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[26]
+	mi := &file_coordd_v1_runs_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1920,7 +2109,7 @@ func (x *TriggerJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TriggerJobRequest.ProtoReflect.Descriptor instead.
 func (*TriggerJobRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{26}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *TriggerJobRequest) GetLease() string {
@@ -1951,6 +2140,13 @@ func (x *TriggerJobRequest) GetToUnixMs() int64 {
 	return 0
 }
 
+func (x *TriggerJobRequest) GetSite() string {
+	if x != nil {
+		return x.Site
+	}
+	return ""
+}
+
 type TriggerJobResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Triggers      []*Trigger             `protobuf:"bytes,1,rep,name=triggers,proto3" json:"triggers,omitempty"` // a completed key is listed too, but does not run again
@@ -1960,7 +2156,7 @@ type TriggerJobResponse struct {
 
 func (x *TriggerJobResponse) Reset() {
 	*x = TriggerJobResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[27]
+	mi := &file_coordd_v1_runs_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1972,7 +2168,7 @@ func (x *TriggerJobResponse) String() string {
 func (*TriggerJobResponse) ProtoMessage() {}
 
 func (x *TriggerJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[27]
+	mi := &file_coordd_v1_runs_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1985,7 +2181,7 @@ func (x *TriggerJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TriggerJobResponse.ProtoReflect.Descriptor instead.
 func (*TriggerJobResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{27}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *TriggerJobResponse) GetTriggers() []*Trigger {
@@ -2004,7 +2200,7 @@ type CancelJobRequest struct {
 
 func (x *CancelJobRequest) Reset() {
 	*x = CancelJobRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[28]
+	mi := &file_coordd_v1_runs_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2016,7 +2212,7 @@ func (x *CancelJobRequest) String() string {
 func (*CancelJobRequest) ProtoMessage() {}
 
 func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[28]
+	mi := &file_coordd_v1_runs_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2029,7 +2225,7 @@ func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobRequest.ProtoReflect.Descriptor instead.
 func (*CancelJobRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{28}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CancelJobRequest) GetLease() string {
@@ -2050,7 +2246,7 @@ type CancelJobResponse struct {
 
 func (x *CancelJobResponse) Reset() {
 	*x = CancelJobResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[29]
+	mi := &file_coordd_v1_runs_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2062,7 +2258,7 @@ func (x *CancelJobResponse) String() string {
 func (*CancelJobResponse) ProtoMessage() {}
 
 func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[29]
+	mi := &file_coordd_v1_runs_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2075,7 +2271,7 @@ func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobResponse.ProtoReflect.Descriptor instead.
 func (*CancelJobResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{29}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CancelJobResponse) GetRun() *Run {
@@ -2099,18 +2295,73 @@ func (x *CancelJobResponse) GetTriggers() uint32 {
 	return 0
 }
 
+// JobReport is what a scheduler knows about one of its jobs.
+type JobReport struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Phase         SchedulerPhase         `protobuf:"varint,1,opt,name=phase,proto3,enum=coordd.v1.SchedulerPhase" json:"phase,omitempty"`
+	Definition    uint32                 `protobuf:"varint,2,opt,name=definition,proto3" json:"definition,omitempty"` // a digest of the settings that must be the same at every site; 0: unknown
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobReport) Reset() {
+	*x = JobReport{}
+	mi := &file_coordd_v1_runs_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobReport) ProtoMessage() {}
+
+func (x *JobReport) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_v1_runs_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobReport.ProtoReflect.Descriptor instead.
+func (*JobReport) Descriptor() ([]byte, []int) {
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *JobReport) GetPhase() SchedulerPhase {
+	if x != nil {
+		return x.Phase
+	}
+	return SchedulerPhase_SCHEDULER_PHASE_UNSPECIFIED
+}
+
+func (x *JobReport) GetDefinition() uint32 {
+	if x != nil {
+		return x.Definition
+	}
+	return 0
+}
+
 type HeartbeatRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // 32 random hex digits, constant for the process
 	Owner         *Owner                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`
-	Leases        []string               `protobuf:"bytes,3,rep,name=leases,proto3" json:"leases,omitempty"` // those that the caller may not acquire are ignored
+	Leases        []string               `protobuf:"bytes,3,rep,name=leases,proto3" json:"leases,omitempty"`                                                                             // those that the caller may not acquire are listed as UnscheduledJobs
+	Reports       map[string]*JobReport  `protobuf:"bytes,4,rep,name=reports,proto3" json:"reports,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by lease
+	ReloadFailed  bool                   `protobuf:"varint,5,opt,name=reload_failed,json=reloadFailed,proto3" json:"reload_failed,omitempty"`                                            // the last reload of the scheduler's file failed
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *HeartbeatRequest) Reset() {
 	*x = HeartbeatRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[30]
+	mi := &file_coordd_v1_runs_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2122,7 +2373,7 @@ func (x *HeartbeatRequest) String() string {
 func (*HeartbeatRequest) ProtoMessage() {}
 
 func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[30]
+	mi := &file_coordd_v1_runs_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2135,7 +2386,7 @@ func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatRequest.ProtoReflect.Descriptor instead.
 func (*HeartbeatRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{30}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *HeartbeatRequest) GetId() string {
@@ -2159,6 +2410,20 @@ func (x *HeartbeatRequest) GetLeases() []string {
 	return nil
 }
 
+func (x *HeartbeatRequest) GetReports() map[string]*JobReport {
+	if x != nil {
+		return x.Reports
+	}
+	return nil
+}
+
+func (x *HeartbeatRequest) GetReloadFailed() bool {
+	if x != nil {
+		return x.ReloadFailed
+	}
+	return false
+}
+
 type HeartbeatResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Versions      map[string]uint32      `protobuf:"bytes,1,rep,name=versions,proto3" json:"versions,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // by lease, without zeros; after a change, ScheduleJob may return a trigger
@@ -2168,7 +2433,7 @@ type HeartbeatResponse struct {
 
 func (x *HeartbeatResponse) Reset() {
 	*x = HeartbeatResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[31]
+	mi := &file_coordd_v1_runs_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2180,7 +2445,7 @@ func (x *HeartbeatResponse) String() string {
 func (*HeartbeatResponse) ProtoMessage() {}
 
 func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[31]
+	mi := &file_coordd_v1_runs_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2193,7 +2458,7 @@ func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatResponse.ProtoReflect.Descriptor instead.
 func (*HeartbeatResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{31}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *HeartbeatResponse) GetVersions() map[string]uint32 {
@@ -2216,7 +2481,7 @@ type ClaimFailureRequest struct {
 
 func (x *ClaimFailureRequest) Reset() {
 	*x = ClaimFailureRequest{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[32]
+	mi := &file_coordd_v1_runs_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2228,7 +2493,7 @@ func (x *ClaimFailureRequest) String() string {
 func (*ClaimFailureRequest) ProtoMessage() {}
 
 func (x *ClaimFailureRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[32]
+	mi := &file_coordd_v1_runs_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2241,7 +2506,7 @@ func (x *ClaimFailureRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimFailureRequest.ProtoReflect.Descriptor instead.
 func (*ClaimFailureRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{32}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ClaimFailureRequest) GetLease() string {
@@ -2288,7 +2553,7 @@ type ClaimFailureResponse struct {
 
 func (x *ClaimFailureResponse) Reset() {
 	*x = ClaimFailureResponse{}
-	mi := &file_coordd_v1_runs_proto_msgTypes[33]
+	mi := &file_coordd_v1_runs_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2300,7 +2565,7 @@ func (x *ClaimFailureResponse) String() string {
 func (*ClaimFailureResponse) ProtoMessage() {}
 
 func (x *ClaimFailureResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_runs_proto_msgTypes[33]
+	mi := &file_coordd_v1_runs_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2313,7 +2578,7 @@ func (x *ClaimFailureResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimFailureResponse.ProtoReflect.Descriptor instead.
 func (*ClaimFailureResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{33}
+	return file_coordd_v1_runs_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ClaimFailureResponse) GetFirst() bool {
@@ -2350,24 +2615,27 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\"\n" +
 	"\rsince_unix_ms\x18\x03 \x01(\x03R\vsinceUnixMs\x12\x16\n" +
 	"\x06manual\x18\x04 \x01(\bR\x06manual\x12\"\n" +
-	"\runtil_unix_ms\x18\x05 \x01(\x03R\vuntilUnixMs\"\x8e\x01\n" +
+	"\runtil_unix_ms\x18\x05 \x01(\x03R\vuntilUnixMs\"\xcf\x01\n" +
 	"\aJobSite\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04live\x18\x02 \x01(\bR\x04live\x120\n" +
 	"\n" +
 	"schedulers\x18\x03 \x03(\v2\x10.coordd.v1.OwnerR\n" +
 	"schedulers\x12)\n" +
-	"\x11last_call_unix_ms\x18\x04 \x01(\x03R\x0elastCallUnixMs\"I\n" +
+	"\x11last_call_unix_ms\x18\x04 \x01(\x03R\x0elastCallUnixMs\x12\x1a\n" +
+	"\bdraining\x18\x05 \x01(\bR\bdraining\x12#\n" +
+	"\rreload_failed\x18\x06 \x01(\bR\freloadFailed\"]\n" +
 	"\aTrigger\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1c\n" +
 	"\n" +
-	"at_unix_ms\x18\x03 \x01(\x03R\batUnixMs\"^\n" +
+	"at_unix_ms\x18\x03 \x01(\x03R\batUnixMs\x12\x12\n" +
+	"\x04site\x18\x04 \x01(\tR\x04site\"^\n" +
 	"\n" +
 	"RunFailure\x12 \n" +
 	"\x03run\x18\x01 \x01(\v2\x0e.coordd.v1.RunR\x03run\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x16\n" +
-	"\x06output\x18\x03 \x01(\tR\x06output\"\x91\x04\n" +
+	"\x06output\x18\x03 \x01(\tR\x06output\"\xe3\x04\n" +
 	"\x03Job\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x1a\n" +
 	"\bschedule\x18\x02 \x01(\tR\bschedule\x12\"\n" +
@@ -2384,7 +2652,16 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\x05sites\x18\f \x03(\v2\x12.coordd.v1.JobSiteR\x05sites\x12\x14\n" +
 	"\x05state\x18\r \x01(\tR\x05state\x12\x1a\n" +
 	"\bproblems\x18\x0e \x03(\tR\bproblems\x12,\n" +
-	"\x12incomplete_unix_ms\x18\x0f \x01(\x03R\x10incompleteUnixMs\"\xea\x01\n" +
+	"\x12incomplete_unix_ms\x18\x0f \x01(\x03R\x10incompleteUnixMs\x12+\n" +
+	"\x11schedulers_differ\x18\x10 \x01(\bR\x10schedulersDiffer\x12#\n" +
+	"\rmissing_sites\x18\x11 \x03(\tR\fmissingSites\"\xb7\x01\n" +
+	"\x0fUnscheduledJobs\x12\x16\n" +
+	"\x06client\x18\x01 \x01(\tR\x06client\x12.\n" +
+	"\tscheduler\x18\x02 \x01(\v2\x10.coordd.v1.OwnerR\tscheduler\x12\x16\n" +
+	"\x06denied\x18\x03 \x01(\bR\x06denied\x12\x14\n" +
+	"\x05count\x18\x04 \x01(\rR\x05count\x12\x14\n" +
+	"\x05names\x18\x05 \x03(\tR\x05names\x12\x18\n" +
+	"\aproblem\x18\x06 \x01(\tR\aproblem\"\xea\x01\n" +
 	"\x0fStartRunRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
@@ -2444,10 +2721,11 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\askipped\x18\x04 \x01(\v2\x0e.coordd.v1.RunR\askipped\x12,\n" +
 	"\atrigger\x18\x05 \x01(\v2\x12.coordd.v1.TriggerR\atrigger\")\n" +
 	"\x0fListJobsRequest\x12\x16\n" +
-	"\x06prefix\x18\x01 \x01(\tR\x06prefix\"^\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\"\x9c\x01\n" +
 	"\x10ListJobsResponse\x12\"\n" +
 	"\x04jobs\x18\x01 \x03(\v2\x0e.coordd.v1.JobR\x04jobs\x12&\n" +
-	"\x05pause\x18\x02 \x01(\v2\x10.coordd.v1.PauseR\x05pause\"<\n" +
+	"\x05pause\x18\x02 \x01(\v2\x10.coordd.v1.PauseR\x05pause\x12<\n" +
+	"\vunscheduled\x18\x03 \x03(\v2\x1a.coordd.v1.UnscheduledJobsR\vunscheduled\"<\n" +
 	"\x10RemoveJobRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x12\n" +
 	"\x04site\x18\x02 \x01(\tR\x04site\"-\n" +
@@ -2471,14 +2749,15 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"durationMs\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\":\n" +
 	"\x10PauseJobResponse\x12&\n" +
-	"\x05pause\x18\x01 \x01(\v2\x10.coordd.v1.PauseR\x05pause\"y\n" +
+	"\x05pause\x18\x01 \x01(\v2\x10.coordd.v1.PauseR\x05pause\"\x8d\x01\n" +
 	"\x11TriggerJobRequest\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\tR\x05lease\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12 \n" +
 	"\ffrom_unix_ms\x18\x03 \x01(\x03R\n" +
 	"fromUnixMs\x12\x1c\n" +
 	"\n" +
-	"to_unix_ms\x18\x04 \x01(\x03R\btoUnixMs\"D\n" +
+	"to_unix_ms\x18\x04 \x01(\x03R\btoUnixMs\x12\x12\n" +
+	"\x04site\x18\x05 \x01(\tR\x04site\"D\n" +
 	"\x12TriggerJobResponse\x12.\n" +
 	"\btriggers\x18\x01 \x03(\v2\x12.coordd.v1.TriggerR\btriggers\"(\n" +
 	"\x10CancelJobRequest\x12\x14\n" +
@@ -2486,11 +2765,21 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\x11CancelJobResponse\x12 \n" +
 	"\x03run\x18\x01 \x01(\v2\x0e.coordd.v1.RunR\x03run\x12\x1a\n" +
 	"\bstopping\x18\x02 \x01(\bR\bstopping\x12\x1a\n" +
-	"\btriggers\x18\x03 \x01(\rR\btriggers\"b\n" +
+	"\btriggers\x18\x03 \x01(\rR\btriggers\"\\\n" +
+	"\tJobReport\x12/\n" +
+	"\x05phase\x18\x01 \x01(\x0e2\x19.coordd.v1.SchedulerPhaseR\x05phase\x12\x1e\n" +
+	"\n" +
+	"definition\x18\x02 \x01(\rR\n" +
+	"definition\"\x9d\x02\n" +
 	"\x10HeartbeatRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12&\n" +
 	"\x05owner\x18\x02 \x01(\v2\x10.coordd.v1.OwnerR\x05owner\x12\x16\n" +
-	"\x06leases\x18\x03 \x03(\tR\x06leases\"\x98\x01\n" +
+	"\x06leases\x18\x03 \x03(\tR\x06leases\x12B\n" +
+	"\areports\x18\x04 \x03(\v2(.coordd.v1.HeartbeatRequest.ReportsEntryR\areports\x12#\n" +
+	"\rreload_failed\x18\x05 \x01(\bR\freloadFailed\x1aP\n" +
+	"\fReportsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12*\n" +
+	"\x05value\x18\x02 \x01(\v2\x14.coordd.v1.JobReportR\x05value:\x028\x01\"\x98\x01\n" +
 	"\x11HeartbeatResponse\x12F\n" +
 	"\bversions\x18\x01 \x03(\v2*.coordd.v1.HeartbeatResponse.VersionsEntryR\bversions\x1a;\n" +
 	"\rVersionsEntry\x12\x10\n" +
@@ -2515,7 +2804,12 @@ const file_coordd_v1_runs_proto_rawDesc = "" +
 	"\x13RUN_OUTCOME_CLEARED\x10\x06\x12\x17\n" +
 	"\x13RUN_OUTCOME_SKIPPED\x10\a\x12\x18\n" +
 	"\x14RUN_OUTCOME_CANCELED\x10\b\x12\x17\n" +
-	"\x13RUN_OUTCOME_EVICTED\x10\t2\xf0\a\n" +
+	"\x13RUN_OUTCOME_EVICTED\x10\t*\x8a\x01\n" +
+	"\x0eSchedulerPhase\x12\x1f\n" +
+	"\x1bSCHEDULER_PHASE_UNSPECIFIED\x10\x00\x12\x1c\n" +
+	"\x18SCHEDULER_PHASE_STOPPING\x10\x01\x12\x1c\n" +
+	"\x18SCHEDULER_PHASE_DRAINING\x10\x02\x12\x1b\n" +
+	"\x17SCHEDULER_PHASE_BLOCKED\x10\x032\xf0\a\n" +
 	"\x04Runs\x12C\n" +
 	"\bStartRun\x12\x1a.coordd.v1.StartRunRequest\x1a\x1b.coordd.v1.StartRunResponse\x12F\n" +
 	"\tFinishRun\x12\x1b.coordd.v1.FinishRunRequest\x1a\x1c.coordd.v1.FinishRunResponse\x12C\n" +
@@ -2545,108 +2839,117 @@ func file_coordd_v1_runs_proto_rawDescGZIP() []byte {
 	return file_coordd_v1_runs_proto_rawDescData
 }
 
-var file_coordd_v1_runs_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_coordd_v1_runs_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_coordd_v1_runs_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_coordd_v1_runs_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_coordd_v1_runs_proto_goTypes = []any{
 	(RunOutcome)(0),              // 0: coordd.v1.RunOutcome
-	(*Run)(nil),                  // 1: coordd.v1.Run
-	(*Pause)(nil),                // 2: coordd.v1.Pause
-	(*JobSite)(nil),              // 3: coordd.v1.JobSite
-	(*Trigger)(nil),              // 4: coordd.v1.Trigger
-	(*RunFailure)(nil),           // 5: coordd.v1.RunFailure
-	(*Job)(nil),                  // 6: coordd.v1.Job
-	(*StartRunRequest)(nil),      // 7: coordd.v1.StartRunRequest
-	(*StartRunResponse)(nil),     // 8: coordd.v1.StartRunResponse
-	(*FinishRunRequest)(nil),     // 9: coordd.v1.FinishRunRequest
-	(*FinishRunResponse)(nil),    // 10: coordd.v1.FinishRunResponse
-	(*ListRunsRequest)(nil),      // 11: coordd.v1.ListRunsRequest
-	(*ListRunsResponse)(nil),     // 12: coordd.v1.ListRunsResponse
-	(*ClearRunRequest)(nil),      // 13: coordd.v1.ClearRunRequest
-	(*ClearRunResponse)(nil),     // 14: coordd.v1.ClearRunResponse
-	(*ScheduleJobRequest)(nil),   // 15: coordd.v1.ScheduleJobRequest
-	(*ScheduleJobResponse)(nil),  // 16: coordd.v1.ScheduleJobResponse
-	(*ListJobsRequest)(nil),      // 17: coordd.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),     // 18: coordd.v1.ListJobsResponse
-	(*RemoveJobRequest)(nil),     // 19: coordd.v1.RemoveJobRequest
-	(*RemoveJobResponse)(nil),    // 20: coordd.v1.RemoveJobResponse
-	(*ResumeJobRequest)(nil),     // 21: coordd.v1.ResumeJobRequest
-	(*ResumeJobResponse)(nil),    // 22: coordd.v1.ResumeJobResponse
-	(*GetJobRequest)(nil),        // 23: coordd.v1.GetJobRequest
-	(*GetJobResponse)(nil),       // 24: coordd.v1.GetJobResponse
-	(*PauseJobRequest)(nil),      // 25: coordd.v1.PauseJobRequest
-	(*PauseJobResponse)(nil),     // 26: coordd.v1.PauseJobResponse
-	(*TriggerJobRequest)(nil),    // 27: coordd.v1.TriggerJobRequest
-	(*TriggerJobResponse)(nil),   // 28: coordd.v1.TriggerJobResponse
-	(*CancelJobRequest)(nil),     // 29: coordd.v1.CancelJobRequest
-	(*CancelJobResponse)(nil),    // 30: coordd.v1.CancelJobResponse
-	(*HeartbeatRequest)(nil),     // 31: coordd.v1.HeartbeatRequest
-	(*HeartbeatResponse)(nil),    // 32: coordd.v1.HeartbeatResponse
-	(*ClaimFailureRequest)(nil),  // 33: coordd.v1.ClaimFailureRequest
-	(*ClaimFailureResponse)(nil), // 34: coordd.v1.ClaimFailureResponse
-	nil,                          // 35: coordd.v1.HeartbeatResponse.VersionsEntry
-	(*Owner)(nil),                // 36: coordd.v1.Owner
+	(SchedulerPhase)(0),          // 1: coordd.v1.SchedulerPhase
+	(*Run)(nil),                  // 2: coordd.v1.Run
+	(*Pause)(nil),                // 3: coordd.v1.Pause
+	(*JobSite)(nil),              // 4: coordd.v1.JobSite
+	(*Trigger)(nil),              // 5: coordd.v1.Trigger
+	(*RunFailure)(nil),           // 6: coordd.v1.RunFailure
+	(*Job)(nil),                  // 7: coordd.v1.Job
+	(*UnscheduledJobs)(nil),      // 8: coordd.v1.UnscheduledJobs
+	(*StartRunRequest)(nil),      // 9: coordd.v1.StartRunRequest
+	(*StartRunResponse)(nil),     // 10: coordd.v1.StartRunResponse
+	(*FinishRunRequest)(nil),     // 11: coordd.v1.FinishRunRequest
+	(*FinishRunResponse)(nil),    // 12: coordd.v1.FinishRunResponse
+	(*ListRunsRequest)(nil),      // 13: coordd.v1.ListRunsRequest
+	(*ListRunsResponse)(nil),     // 14: coordd.v1.ListRunsResponse
+	(*ClearRunRequest)(nil),      // 15: coordd.v1.ClearRunRequest
+	(*ClearRunResponse)(nil),     // 16: coordd.v1.ClearRunResponse
+	(*ScheduleJobRequest)(nil),   // 17: coordd.v1.ScheduleJobRequest
+	(*ScheduleJobResponse)(nil),  // 18: coordd.v1.ScheduleJobResponse
+	(*ListJobsRequest)(nil),      // 19: coordd.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),     // 20: coordd.v1.ListJobsResponse
+	(*RemoveJobRequest)(nil),     // 21: coordd.v1.RemoveJobRequest
+	(*RemoveJobResponse)(nil),    // 22: coordd.v1.RemoveJobResponse
+	(*ResumeJobRequest)(nil),     // 23: coordd.v1.ResumeJobRequest
+	(*ResumeJobResponse)(nil),    // 24: coordd.v1.ResumeJobResponse
+	(*GetJobRequest)(nil),        // 25: coordd.v1.GetJobRequest
+	(*GetJobResponse)(nil),       // 26: coordd.v1.GetJobResponse
+	(*PauseJobRequest)(nil),      // 27: coordd.v1.PauseJobRequest
+	(*PauseJobResponse)(nil),     // 28: coordd.v1.PauseJobResponse
+	(*TriggerJobRequest)(nil),    // 29: coordd.v1.TriggerJobRequest
+	(*TriggerJobResponse)(nil),   // 30: coordd.v1.TriggerJobResponse
+	(*CancelJobRequest)(nil),     // 31: coordd.v1.CancelJobRequest
+	(*CancelJobResponse)(nil),    // 32: coordd.v1.CancelJobResponse
+	(*JobReport)(nil),            // 33: coordd.v1.JobReport
+	(*HeartbeatRequest)(nil),     // 34: coordd.v1.HeartbeatRequest
+	(*HeartbeatResponse)(nil),    // 35: coordd.v1.HeartbeatResponse
+	(*ClaimFailureRequest)(nil),  // 36: coordd.v1.ClaimFailureRequest
+	(*ClaimFailureResponse)(nil), // 37: coordd.v1.ClaimFailureResponse
+	nil,                          // 38: coordd.v1.HeartbeatRequest.ReportsEntry
+	nil,                          // 39: coordd.v1.HeartbeatResponse.VersionsEntry
+	(*Owner)(nil),                // 40: coordd.v1.Owner
 }
 var file_coordd_v1_runs_proto_depIdxs = []int32{
 	0,  // 0: coordd.v1.Run.outcome:type_name -> coordd.v1.RunOutcome
-	36, // 1: coordd.v1.Run.owner:type_name -> coordd.v1.Owner
+	40, // 1: coordd.v1.Run.owner:type_name -> coordd.v1.Owner
 	0,  // 2: coordd.v1.Run.previous:type_name -> coordd.v1.RunOutcome
-	36, // 3: coordd.v1.JobSite.schedulers:type_name -> coordd.v1.Owner
-	1,  // 4: coordd.v1.RunFailure.run:type_name -> coordd.v1.Run
-	2,  // 5: coordd.v1.Job.pause:type_name -> coordd.v1.Pause
-	1,  // 6: coordd.v1.Job.recent:type_name -> coordd.v1.Run
-	3,  // 7: coordd.v1.Job.sites:type_name -> coordd.v1.JobSite
-	1,  // 8: coordd.v1.StartRunResponse.run:type_name -> coordd.v1.Run
-	1,  // 9: coordd.v1.FinishRunResponse.run:type_name -> coordd.v1.Run
-	1,  // 10: coordd.v1.ListRunsResponse.runs:type_name -> coordd.v1.Run
-	2,  // 11: coordd.v1.ListRunsResponse.pause:type_name -> coordd.v1.Pause
-	1,  // 12: coordd.v1.ClearRunResponse.run:type_name -> coordd.v1.Run
-	6,  // 13: coordd.v1.ScheduleJobResponse.job:type_name -> coordd.v1.Job
-	1,  // 14: coordd.v1.ScheduleJobResponse.skipped:type_name -> coordd.v1.Run
-	4,  // 15: coordd.v1.ScheduleJobResponse.trigger:type_name -> coordd.v1.Trigger
-	6,  // 16: coordd.v1.ListJobsResponse.jobs:type_name -> coordd.v1.Job
-	2,  // 17: coordd.v1.ListJobsResponse.pause:type_name -> coordd.v1.Pause
-	2,  // 18: coordd.v1.ResumeJobResponse.ended:type_name -> coordd.v1.Pause
-	6,  // 19: coordd.v1.GetJobResponse.job:type_name -> coordd.v1.Job
-	4,  // 20: coordd.v1.GetJobResponse.triggers:type_name -> coordd.v1.Trigger
-	5,  // 21: coordd.v1.GetJobResponse.last_failure:type_name -> coordd.v1.RunFailure
-	2,  // 22: coordd.v1.PauseJobResponse.pause:type_name -> coordd.v1.Pause
-	4,  // 23: coordd.v1.TriggerJobResponse.triggers:type_name -> coordd.v1.Trigger
-	1,  // 24: coordd.v1.CancelJobResponse.run:type_name -> coordd.v1.Run
-	36, // 25: coordd.v1.HeartbeatRequest.owner:type_name -> coordd.v1.Owner
-	35, // 26: coordd.v1.HeartbeatResponse.versions:type_name -> coordd.v1.HeartbeatResponse.VersionsEntry
-	7,  // 27: coordd.v1.Runs.StartRun:input_type -> coordd.v1.StartRunRequest
-	9,  // 28: coordd.v1.Runs.FinishRun:input_type -> coordd.v1.FinishRunRequest
-	11, // 29: coordd.v1.Runs.ListRuns:input_type -> coordd.v1.ListRunsRequest
-	13, // 30: coordd.v1.Runs.ClearRun:input_type -> coordd.v1.ClearRunRequest
-	15, // 31: coordd.v1.Runs.ScheduleJob:input_type -> coordd.v1.ScheduleJobRequest
-	17, // 32: coordd.v1.Runs.ListJobs:input_type -> coordd.v1.ListJobsRequest
-	19, // 33: coordd.v1.Runs.RemoveJob:input_type -> coordd.v1.RemoveJobRequest
-	21, // 34: coordd.v1.Runs.ResumeJob:input_type -> coordd.v1.ResumeJobRequest
-	23, // 35: coordd.v1.Runs.GetJob:input_type -> coordd.v1.GetJobRequest
-	25, // 36: coordd.v1.Runs.PauseJob:input_type -> coordd.v1.PauseJobRequest
-	27, // 37: coordd.v1.Runs.TriggerJob:input_type -> coordd.v1.TriggerJobRequest
-	29, // 38: coordd.v1.Runs.CancelJob:input_type -> coordd.v1.CancelJobRequest
-	31, // 39: coordd.v1.Runs.Heartbeat:input_type -> coordd.v1.HeartbeatRequest
-	33, // 40: coordd.v1.Runs.ClaimFailure:input_type -> coordd.v1.ClaimFailureRequest
-	8,  // 41: coordd.v1.Runs.StartRun:output_type -> coordd.v1.StartRunResponse
-	10, // 42: coordd.v1.Runs.FinishRun:output_type -> coordd.v1.FinishRunResponse
-	12, // 43: coordd.v1.Runs.ListRuns:output_type -> coordd.v1.ListRunsResponse
-	14, // 44: coordd.v1.Runs.ClearRun:output_type -> coordd.v1.ClearRunResponse
-	16, // 45: coordd.v1.Runs.ScheduleJob:output_type -> coordd.v1.ScheduleJobResponse
-	18, // 46: coordd.v1.Runs.ListJobs:output_type -> coordd.v1.ListJobsResponse
-	20, // 47: coordd.v1.Runs.RemoveJob:output_type -> coordd.v1.RemoveJobResponse
-	22, // 48: coordd.v1.Runs.ResumeJob:output_type -> coordd.v1.ResumeJobResponse
-	24, // 49: coordd.v1.Runs.GetJob:output_type -> coordd.v1.GetJobResponse
-	26, // 50: coordd.v1.Runs.PauseJob:output_type -> coordd.v1.PauseJobResponse
-	28, // 51: coordd.v1.Runs.TriggerJob:output_type -> coordd.v1.TriggerJobResponse
-	30, // 52: coordd.v1.Runs.CancelJob:output_type -> coordd.v1.CancelJobResponse
-	32, // 53: coordd.v1.Runs.Heartbeat:output_type -> coordd.v1.HeartbeatResponse
-	34, // 54: coordd.v1.Runs.ClaimFailure:output_type -> coordd.v1.ClaimFailureResponse
-	41, // [41:55] is the sub-list for method output_type
-	27, // [27:41] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	40, // 3: coordd.v1.JobSite.schedulers:type_name -> coordd.v1.Owner
+	2,  // 4: coordd.v1.RunFailure.run:type_name -> coordd.v1.Run
+	3,  // 5: coordd.v1.Job.pause:type_name -> coordd.v1.Pause
+	2,  // 6: coordd.v1.Job.recent:type_name -> coordd.v1.Run
+	4,  // 7: coordd.v1.Job.sites:type_name -> coordd.v1.JobSite
+	40, // 8: coordd.v1.UnscheduledJobs.scheduler:type_name -> coordd.v1.Owner
+	2,  // 9: coordd.v1.StartRunResponse.run:type_name -> coordd.v1.Run
+	2,  // 10: coordd.v1.FinishRunResponse.run:type_name -> coordd.v1.Run
+	2,  // 11: coordd.v1.ListRunsResponse.runs:type_name -> coordd.v1.Run
+	3,  // 12: coordd.v1.ListRunsResponse.pause:type_name -> coordd.v1.Pause
+	2,  // 13: coordd.v1.ClearRunResponse.run:type_name -> coordd.v1.Run
+	7,  // 14: coordd.v1.ScheduleJobResponse.job:type_name -> coordd.v1.Job
+	2,  // 15: coordd.v1.ScheduleJobResponse.skipped:type_name -> coordd.v1.Run
+	5,  // 16: coordd.v1.ScheduleJobResponse.trigger:type_name -> coordd.v1.Trigger
+	7,  // 17: coordd.v1.ListJobsResponse.jobs:type_name -> coordd.v1.Job
+	3,  // 18: coordd.v1.ListJobsResponse.pause:type_name -> coordd.v1.Pause
+	8,  // 19: coordd.v1.ListJobsResponse.unscheduled:type_name -> coordd.v1.UnscheduledJobs
+	3,  // 20: coordd.v1.ResumeJobResponse.ended:type_name -> coordd.v1.Pause
+	7,  // 21: coordd.v1.GetJobResponse.job:type_name -> coordd.v1.Job
+	5,  // 22: coordd.v1.GetJobResponse.triggers:type_name -> coordd.v1.Trigger
+	6,  // 23: coordd.v1.GetJobResponse.last_failure:type_name -> coordd.v1.RunFailure
+	3,  // 24: coordd.v1.PauseJobResponse.pause:type_name -> coordd.v1.Pause
+	5,  // 25: coordd.v1.TriggerJobResponse.triggers:type_name -> coordd.v1.Trigger
+	2,  // 26: coordd.v1.CancelJobResponse.run:type_name -> coordd.v1.Run
+	1,  // 27: coordd.v1.JobReport.phase:type_name -> coordd.v1.SchedulerPhase
+	40, // 28: coordd.v1.HeartbeatRequest.owner:type_name -> coordd.v1.Owner
+	38, // 29: coordd.v1.HeartbeatRequest.reports:type_name -> coordd.v1.HeartbeatRequest.ReportsEntry
+	39, // 30: coordd.v1.HeartbeatResponse.versions:type_name -> coordd.v1.HeartbeatResponse.VersionsEntry
+	33, // 31: coordd.v1.HeartbeatRequest.ReportsEntry.value:type_name -> coordd.v1.JobReport
+	9,  // 32: coordd.v1.Runs.StartRun:input_type -> coordd.v1.StartRunRequest
+	11, // 33: coordd.v1.Runs.FinishRun:input_type -> coordd.v1.FinishRunRequest
+	13, // 34: coordd.v1.Runs.ListRuns:input_type -> coordd.v1.ListRunsRequest
+	15, // 35: coordd.v1.Runs.ClearRun:input_type -> coordd.v1.ClearRunRequest
+	17, // 36: coordd.v1.Runs.ScheduleJob:input_type -> coordd.v1.ScheduleJobRequest
+	19, // 37: coordd.v1.Runs.ListJobs:input_type -> coordd.v1.ListJobsRequest
+	21, // 38: coordd.v1.Runs.RemoveJob:input_type -> coordd.v1.RemoveJobRequest
+	23, // 39: coordd.v1.Runs.ResumeJob:input_type -> coordd.v1.ResumeJobRequest
+	25, // 40: coordd.v1.Runs.GetJob:input_type -> coordd.v1.GetJobRequest
+	27, // 41: coordd.v1.Runs.PauseJob:input_type -> coordd.v1.PauseJobRequest
+	29, // 42: coordd.v1.Runs.TriggerJob:input_type -> coordd.v1.TriggerJobRequest
+	31, // 43: coordd.v1.Runs.CancelJob:input_type -> coordd.v1.CancelJobRequest
+	34, // 44: coordd.v1.Runs.Heartbeat:input_type -> coordd.v1.HeartbeatRequest
+	36, // 45: coordd.v1.Runs.ClaimFailure:input_type -> coordd.v1.ClaimFailureRequest
+	10, // 46: coordd.v1.Runs.StartRun:output_type -> coordd.v1.StartRunResponse
+	12, // 47: coordd.v1.Runs.FinishRun:output_type -> coordd.v1.FinishRunResponse
+	14, // 48: coordd.v1.Runs.ListRuns:output_type -> coordd.v1.ListRunsResponse
+	16, // 49: coordd.v1.Runs.ClearRun:output_type -> coordd.v1.ClearRunResponse
+	18, // 50: coordd.v1.Runs.ScheduleJob:output_type -> coordd.v1.ScheduleJobResponse
+	20, // 51: coordd.v1.Runs.ListJobs:output_type -> coordd.v1.ListJobsResponse
+	22, // 52: coordd.v1.Runs.RemoveJob:output_type -> coordd.v1.RemoveJobResponse
+	24, // 53: coordd.v1.Runs.ResumeJob:output_type -> coordd.v1.ResumeJobResponse
+	26, // 54: coordd.v1.Runs.GetJob:output_type -> coordd.v1.GetJobResponse
+	28, // 55: coordd.v1.Runs.PauseJob:output_type -> coordd.v1.PauseJobResponse
+	30, // 56: coordd.v1.Runs.TriggerJob:output_type -> coordd.v1.TriggerJobResponse
+	32, // 57: coordd.v1.Runs.CancelJob:output_type -> coordd.v1.CancelJobResponse
+	35, // 58: coordd.v1.Runs.Heartbeat:output_type -> coordd.v1.HeartbeatResponse
+	37, // 59: coordd.v1.Runs.ClaimFailure:output_type -> coordd.v1.ClaimFailureResponse
+	46, // [46:60] is the sub-list for method output_type
+	32, // [32:46] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_coordd_v1_runs_proto_init() }
@@ -2660,8 +2963,8 @@ func file_coordd_v1_runs_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_v1_runs_proto_rawDesc), len(file_coordd_v1_runs_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   35,
+			NumEnums:      2,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -185,10 +185,10 @@ const queue = new Poller(async signal => [await get("queue", { name: queue.name 
 
 // jobs holds all jobs, with those that need attention first, and any pause of them all.
 const jobs = new Poller(async signal => {
-  const { jobs: listed, pause } = await get("jobs", {}, signal, JOBS_TIMEOUT_MS);
+  const { jobs: listed, pause, unscheduled = [] } = await get("jobs", {}, signal, JOBS_TIMEOUT_MS);
   const all = listed.map(j => ({ ...j, state: JOB_STATES.find(s => s.test(j, pause)) }));
   all.sort((x, y) => !x.state.problem - !y.state.problem || JOB_STATES.indexOf(x.state) - JOB_STATES.indexOf(y.state));
-  return [{ all, pause }, JOBS_POLL_MS];
+  return [{ all, pause, unscheduled }, JOBS_POLL_MS];
 }, () => JOBS_POLL_MS / 2);
 
 // job holds the details of the job that the URL names.
@@ -260,7 +260,7 @@ function renderStatus({ cluster: c, verdict }) {
 function lossBadge(loss, tone) {
   const site = loss.replace("loss of ", "").toLowerCase();
   const within = name => name === site || ["aws", "azure"].includes(site) && name.includes(site);
-  const n = tone === "good" && jobs.data?.all.filter(({ sites }) => sites.some(s => !s.live && s.name) &&
+  const n = tone === "good" && jobs.data?.all.filter(({ sites }) =>
     sites.some(s => s.live) && sites.every(s => !s.live || within(s.name.toLowerCase()))).length;
   return n ? el("span.badge.warn", `${loss}, except for ${count(n)} ${n === 1 ? "job" : "jobs"}`) : el(`span.badge.${tone}`, loss);
 }
@@ -371,9 +371,13 @@ const JOB_STATES = [
   reported("failing", "bad"),
   reported("incomplete", "warn"),
   reported("site lost", "warn", "lost a site"),
+  reported("reload failed", "warn", "in a file that failed to reload"),
+  reported("schedulers differ", "warn", "with schedulers that differ"),
+  reported("one site", "warn", "at only one site"),
   { name: "Paused", tone: "warn", problem: "paused with a problem", test: j => j.pause && j.problems.length > 0 },
   { name: "Paused", tone: "muted", test: j => j.pause },
   { name: "Warning", tone: "warn", problem: "with schedule warnings", test: j => j.warnings.length > 0 },
+  { name: "Draining", tone: "muted", test: j => j.state === "draining" },
   { name: "Running", tone: "accent", test: j => j.recent.some(r => is(r, "running")) },
   { name: "OK", tone: "good", test: j => j.recent.some(r => !r.dropped) },
   { name: "Not run yet", tone: "muted", test: () => true },
@@ -388,8 +392,8 @@ const paused = p => `paused since ${dateTime(p.since_unix_ms)}` +
   (p.until_unix_ms > 0 ? ` until ${dateTime(p.until_unix_ms)}` : "") +
   `: ${p.reason}${p.manual ? "" : "; see coordd job resume --help"}`;
 const stateBadge = s => el(`span.badge.${s.tone}`, s.name);
-const siteBadge = s => el(`span.badge.${s.live ? "good" : "bad"}`, s.name || "unnamed site",
-  s.live ? s.schedulers.length === 0 && " external" : " lost");
+const siteBadge = s => el(`span.badge.${s.draining ? "muted" : s.live ? "good" : "bad"}`, s.name || "unnamed site",
+  s.draining ? " draining" : s.live ? s.schedulers.length === 0 && " external" : " lost");
 const jobLink = name => keyed(name, Object.assign(el("a", name), { href: `#job=${encodeURIComponent(name).replaceAll("%2F", "/")}` }));
 const jobSchedule = j => j.schedule ? el("small", el("code", j.schedule), !/^(CRON_)?TZ=/.test(j.schedule) && " UTC") : el("small", "no schedule");
 
@@ -455,11 +459,14 @@ function jobRow(j) {
 
 // renderAttention reports the jobs apart from the verdict, because a healthy cluster can have overdue jobs.
 function renderAttention(troubled) {
-  const groups = [...Map.groupBy(troubled, j => j.state)], n = troubled.length;
-  $("attention").className = `card ${troubled[0]?.state.tone ?? ""} ${jobs.stale ? "stale" : ""}`;
+  const groups = [...Map.groupBy(troubled, j => j.state)], unscheduled = jobs.data?.unscheduled ?? [];
+  const n = troubled.length;
+  $("attention").className = `card ${unscheduled.length ? "bad" : troubled[0]?.state.tone ?? ""} ${jobs.stale ? "stale" : ""}`;
   patch($("attention"), n > 0 && el("h2.dot", n === 1 ? "1 job needs attention" : `${count(n)} jobs need attention`),
     ...groups.map(([state, some]) => el("p", el("b", `${count(some.length)} ${state.problem}: `),
-      ...some.slice(0, 3).flatMap((j, i) => [i > 0 && ", ", jobLink(j.lease)]), some.length > 3 && ", …")));
+      ...some.slice(0, 3).flatMap((j, i) => [i > 0 && ", ", jobLink(j.lease)]), some.length > 3 && ", …")),
+    unscheduled.length > 0 && el("h2.dot", "Some jobs cannot be scheduled"),
+    ...unscheduled.slice(0, 10).map(u => el("p", `${capitalize(u.problem)}.`)));
 }
 
 function renderJobs() {
@@ -529,7 +536,7 @@ function render() {
   notice("stale", status.stale
     ? `This data is stale. It was read at ${dateTime(status.updated)}. ${status.error ? `Cannot update it: ${status.error.message}` : "Waiting for the member"}.`
     : status.error && `Cannot read the status: ${status.error.message}`);
-  document.title = join(jobs.data?.all[0]?.state.problem && "Check jobs",
+  document.title = join((jobs.data?.all[0]?.state.problem || jobs.data?.unscheduled.length > 0) && "Check jobs",
     freshness === "Live" ? capitalize(status.data.verdict.health.toLowerCase()) : freshness, "coordd");
   for (const id of ["health", "summary", "members", "history"]) $(id).hidden = !c;
   if (c) renderStatus(status.data);
