@@ -66,7 +66,17 @@ func (j *groupJob) phase() runs.Phase {
 // Definition returns a digest of what must be the same at every site: the schedule, the policy's limits, and the
 // worker's description of the work. Schedulers of different releases compare it, so its input must not change.
 func Definition(s *runs.Schedule, p Policy, atMost time.Duration, work ...string) uint32 {
-	text := fmt.Appendf(nil, "%q %d %d %t %d %d %q", s.String(), p.CatchUp, p.Retries, p.NoRetry, p.RetryDelay, atMost, work)
+	text := fmt.Appendf(
+		nil,
+		"%q %d %d %t %d %d %q",
+		s.String(),
+		p.CatchUp,
+		p.Retries,
+		p.NoRetry,
+		p.RetryDelay,
+		atMost,
+		work,
+	)
 	sum := sha256.Sum256(text)
 	return binary.BigEndian.Uint32(sum[:])
 }

@@ -188,7 +188,10 @@ func (p *pageTest) jobDetails() {
 	h.add("cleanup", h.daily(20), "c")
 	h.now = time.Now()
 	must(p.t, h.schedule("cleanup", h.daily(4)))
-	_, err := h.store.SetSchedule(p.t.Context(), runs.ScheduleRequest{Lease: "cleanup", Schedule: h.daily(4), Site: "azure"})
+	_, err := h.store.SetSchedule(
+		p.t.Context(),
+		runs.ScheduleRequest{Lease: "cleanup", Schedule: h.daily(4), Site: "azure"},
+	)
 	must(p.t, err)
 	p.startScheduler(p.arbiter, "aws", "cleanup")
 	p.startScheduler(p.arbiter, "azure", "hung")

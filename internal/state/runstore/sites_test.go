@@ -105,7 +105,13 @@ func TestTriggerForASiteEndsWithItsSchedulers(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, f *fixture) {
 		f.callFrom(t, true, "aws", "azure")
 		f.beat(t, time.Second, "aws", "azure")
-		if _, err := f.Trigger(t.Context(), runs.TriggerRequest{Lease: "job", Site: "gcp"}); !errors.Is(err, leases.ErrInvalid) {
+		if _, err := f.Trigger(
+			t.Context(),
+			runs.TriggerRequest{Lease: "job", Site: "gcp"},
+		); !errors.Is(
+			err,
+			leases.ErrInvalid,
+		) {
 			t.Errorf("a site without a scheduler got %v", err)
 		}
 		if _, err := f.Trigger(t.Context(), runs.TriggerRequest{Lease: "job", Site: "azure"}); err != nil {

@@ -203,7 +203,10 @@ func TestCrontabRunsEachTimeOnceAtTwoSites(t *testing.T) {
 		}
 	}
 	reload("MAILTO=ops", "the previous jobs stay in effect")
-	c.await("the list shows the failed reload", func() bool { return strings.Contains(c.job("list"), "failed to reload") })
+	c.await(
+		"the list shows the failed reload",
+		func() bool { return strings.Contains(c.job("list"), "failed to reload") },
+	)
 	c.holder("edited")
 	c.holder("removed")
 	site := c.holder("deployed")

@@ -46,6 +46,10 @@ if the site loses its schedulers.`,
 			if from.at.IsZero() != to.at.IsZero() || !at.at.IsZero() && !from.at.IsZero() {
 				return cli.Usagef("use either --time, or both --from and --to")
 			}
+			if cmd.Flags().Changed("site") && site == "" { // an unset variable must not test the wrong site
+				return cli.Usagef("--site is empty; name a site, or omit it to let any site run the job")
+			}
+
 			req := runs.TriggerRequest{Lease: args[0], ID: runs.NewTriggerID(), Site: site}
 			return trigger(cmd, &op, req, cmp.Or(at, from), cmp.Or(at, to), wait)
 		},
