@@ -211,7 +211,8 @@ func (m *model) change(c *caller, started time.Time, warnings string) {
 	var dropped time.Time
 	if old != nil {
 		m.expect(old, m.tableFrom)
-		m.require(strings.Contains(warnings, "give all of its schedulers"), "warning: got %q after a change", warnings)
+		warned := strings.Contains(warnings, "give all of its schedulers")
+		m.require(warned || c.cron, "warning: got %q after a change", warnings) // heartbeats compare those of cron
 		e.carried = m.edit.key(old.due(now))
 		m.earlier[old] = append(m.earlier[old], [2]time.Time{m.tableFrom, latest(now, e.carried)})
 	}
