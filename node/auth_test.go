@@ -236,8 +236,8 @@ func TestEveryRouteChecksEveryCaller(t *testing.T) {
 		"job with a certificate":    {s.cert("job"), "known read acquire schedule"},
 		"publisher":                 {s.token("publisher", time.Hour), "known publish"},
 		"admin of the prefix":       {s.token("owner", time.Hour), "known read break"},
-		"admin with a token":        {s.token("ops", time.Hour), "known read break admin"},
-		"admin with a certificate":  {s.cert("ops"), "known read break admin"},
+		"admin with a token":        {s.token("ops", time.Hour), "known read schedule break admin"},
+		"admin with a certificate":  {s.cert("ops"), "known read schedule break admin"},
 		"member":                    {s.member("n9"), "known read acquire schedule publish break admin member"},
 		"member with expired token": {mixed, "member"},
 	}
