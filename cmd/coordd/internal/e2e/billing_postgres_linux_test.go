@@ -99,7 +99,12 @@ func TestPythonWorkerBillsInPostgreSQL(t *testing.T) {
 		paused.unblock()
 		paused.signal(syscall.SIGCONT)
 		if code := paused.wait(changeTimeout); code != 1 || !strings.Contains(paused.out.String(), pause.wantError) {
-			t.Errorf("the paused worker exited with %d and %q, want 1 and %q", code, paused.out.String(), pause.wantError)
+			t.Errorf(
+				"the paused worker exited with %d and %q, want 1 and %q",
+				code,
+				paused.out.String(),
+				pause.wantError,
+			)
 		}
 
 		j.startWithPostgres(urls, pause.date, survivorTTL, "").skips()
