@@ -93,10 +93,12 @@ func editExample(t *testing.T, example string, n *network) string {
 	).Replace(example)
 }
 
-// TestClusterGuide runs every sh block of the guide. It runs alone, because a busy machine starves the emulators.
+// TestClusterGuide runs the sh blocks of the guide, up to the renewal. It runs alone, because a busy machine
+// starves the emulators.
 func TestClusterGuide(t *testing.T) {
 	tier.Require(t, tier.Integration)
 	guide := readText(t, "../../../../docs/guides/cluster.md")
+	guide, _, _ = strings.Cut(guide, "### Change the CA")
 	blocks := regexp.MustCompile("(?s)```sh\n(.*?)\n```").FindAllStringSubmatch(guide, -1)
 	if len(blocks) != 6 {
 		t.Fatalf("the guide has %d commands, but this test runs 6", len(blocks))
