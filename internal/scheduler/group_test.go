@@ -2,15 +2,15 @@ package scheduler
 
 import (
 	"testing"
-	"testing/synctest"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
 
 func TestIdleJobIsListedWhileAnotherDrains(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		g := NewGroup(nil, leases.Owner{})
 		want := func(phase runs.Phase) {
 			t.Helper()
