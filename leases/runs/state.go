@@ -77,7 +77,7 @@ func (u Unscheduled) String() string {
 	}
 
 	if u.Denied {
-		return fmt.Sprintf("scheduler %v cannot schedule %s: use names that the policy allows for %s, or add a rule",
+		return fmt.Sprintf("scheduler %v cannot schedule %s: allow the names for %s in the cluster file or the policy",
 			u.Scheduler, names, u.Client)
 	}
 	return fmt.Sprintf("scheduler %v cannot schedule %s: read its log", u.Scheduler, names)
@@ -194,7 +194,7 @@ func (j Job) Problems() (all []string) {
 		}
 	}
 	if j.SchedulersDiffer {
-		all = append(all, "has schedulers that differ in its schedule, command or settings")
+		all = append(all, "has schedulers that differ (give it the same schedule, command and flags at every site)")
 	}
 	if len(j.MissingSites) > 0 {
 		all = append(all, fmt.Sprintf("is scheduled at only one site (add it at %s, or declare that with "+

@@ -31,18 +31,23 @@ func (j *jobState) addSite(req runs.ScheduleRequest, now time.Time) {
 }
 
 // removeSite stops expecting a scheduler at a site, and reports whether one was expected.
+//
+// Removing a members' site declares that the job has one site, if at most one is left. Removing another name, such
+// as a misspelled one, says nothing about the members' sites.
 func (j *jobState) removeSite(name string, memberSites []string) bool {
 	before := len(j.Sites)
 	j.Sites = slices.DeleteFunc(j.Sites, func(s site) bool { return s.Name == name })
+	wasListed := len(j.Sites) < before
 
-	listed := len(j.Sites) < before
-	missing := j.expr() != "" && !j.OneSite && j.namedSites() <= 1 && slices.Contains(memberSites, name)
-	if !listed && !missing {
-		return false
+	hasMembers := slices.ContainsFunc(memberSites, func(s string) bool { return strings.EqualFold(s, name) })
+	isStillUsed := slices.ContainsFunc(j.Sites, func(s site) bool { return strings.EqualFold(s.Name, name) })
+	mayDeclare := j.expr() != "" && !j.OneSite && j.namedSites() <= 1
+	if mayDeclare && hasMembers && !isStillUsed {
+		j.OneSite = true
+		return true
 	}
 
-	j.OneSite = j.namedSites() <= 1
-	return true
+	return wasListed
 }
 
 func (j *jobState) namedSites() (n int) {

@@ -75,6 +75,14 @@ func TestJobAtOneSiteNeedsADeclaration(t *testing.T) {
 		}
 		f.wantState(t, runs.StateOneSite)
 
+		for _, misspelled := range []string{"awss", "AWS"} {
+			f.callFrom(t, true, misspelled)
+			if removed, err := f.RemoveJob(t.Context(), "job", misspelled); !removed {
+				t.Error("not removed:", err)
+			}
+			f.wantState(t, runs.StateOneSite)
+		}
+
 		if removed, err := f.RemoveJob(t.Context(), "job", "azure"); !removed {
 			t.Error("not removed:", err)
 		}
@@ -105,13 +113,9 @@ func TestTriggerForASiteEndsWithItsSchedulers(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, f *fixture) {
 		f.callFrom(t, true, "aws", "azure")
 		f.beat(t, time.Second, "aws", "azure")
-		if _, err := f.Trigger(
-			t.Context(),
-			runs.TriggerRequest{Lease: "job", Site: "gcp"},
-		); !errors.Is(
-			err,
-			leases.ErrInvalid,
-		) {
+
+		_, err := f.Trigger(t.Context(), runs.TriggerRequest{Lease: "job", Site: "gcp"})
+		if !errors.Is(err, leases.ErrInvalid) {
 			t.Errorf("a site without a scheduler got %v", err)
 		}
 		if _, err := f.Trigger(t.Context(), runs.TriggerRequest{Lease: "job", Site: "azure"}); err != nil {
@@ -126,6 +130,22 @@ func TestTriggerForASiteEndsWithItsSchedulers(t *testing.T) {
 		f.beat(t, time.Minute, "aws")
 		f.callFrom(t, true, "aws")
 		if d := f.wantState(t, runs.StateSiteLost); len(d.Triggers) != 0 {
+			t.Errorf("got %v, want none", d.Triggers)
+		}
+	})
+}
+
+func TestTriggerForADrainingSiteDoesNotHoldUpOthers(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, f *fixture) {
+		f.callFrom(t, true, "aws", "azure")
+		f.beat(t, time.Second, "aws", "azure")
+		if _, err := f.Trigger(t.Context(), runs.TriggerRequest{Lease: "job", Site: "azure"}); err != nil {
+			t.Fatal(err)
+		}
+
+		f.report(t, "azure", runs.Report{Phase: runs.PhaseDraining}, runs.Heartbeat{})
+		f.callFrom(t, true, "aws")
+		if d := f.wantState(t, runs.StateDraining); len(d.Triggers) != 0 {
 			t.Errorf("got %v, want none", d.Triggers)
 		}
 	})

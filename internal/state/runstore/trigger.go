@@ -204,7 +204,7 @@ func (s *Store) dropIfSiteLost(ctx context.Context, lease string, j job, site st
 		return j, err
 	}
 
-	mayRun := func(p scheduler) bool { return p.owner.Site == site && p.Phase != runs.PhaseBlocked }
+	mayRun := func(p scheduler) bool { return p.owner.Site == site && p.Phase.Live() }
 	if slices.ContainsFunc(live.index()(lease), mayRun) {
 		return j, nil
 	}
