@@ -66,8 +66,13 @@ func (e *env) security() *peerv1.Security {
 		ClientCertificates: e.clientCerts.proto(),
 	}
 	cert := e.certificate.Load()
-	s.CertificateRefused = cert != nil && cert.ReloadErr != nil
-	if cert != nil && cert.Expiring {
+	if cert == nil {
+		return s
+	}
+
+	s.CertificateRefused = cert.ReloadErr != nil
+	s.TrustedCas, s.RootCa = cert.TrustedCAs, cert.RootCA
+	if cert.Expiring {
 		s.CertificateExpiresUnixMs = cert.NotAfter.UnixMilli()
 	}
 	return s

@@ -109,6 +109,42 @@ func TestRevocationEndsStreamsAndResumedSessions(t *testing.T) {
 	}
 }
 
+func TestStatusWarnsOfAMemberThatMissesAStepOfChangingTheCA(t *testing.T) {
+	t.Parallel()
+	old, next := t.TempDir(), t.TempDir()
+	oldCA := must(os.ReadFile(must(pki.CreateCA(old, time.Hour)).Cert))
+	nextCA := must(os.ReadFile(must(pki.CreateCA(next, time.Hour)).Cert))
+
+	load := func(name, issuer string, trusted ...[]byte) *transport.TLS {
+		caFile := filepath.Join(t.TempDir(), "ca.pem")
+		if err := os.WriteFile(caFile, slices.Concat(trusted...), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		files := must(pki.Member(issuer, name, time.Hour, "127.0.0.1"))
+		return must(transport.LoadTLS(files.Cert, files.Key, caFile))
+	}
+
+	for want, second := range map[string]*transport.TLS{
+		"the CAs trusted by n1 differ from those trusted by n2":    load("n2", old, oldCA),
+		"the certificates of n1 and of n2 are from different root": load("n2", next, oldCA, nextCA),
+	} {
+		first := start(t, node.Config{
+			Name: "n1", InMemory: true, Listen: "127.0.0.1:0", Bootstrap: true, TLS: load("n1", old, oldCA, nextCA),
+		})
+		serving(t, []*node.Node{first})
+		start(t, node.Config{
+			Name: "n2", InMemory: true, Listen: "127.0.0.1:0", TLS: second,
+			Join: []string{first.Status().Members[0].Address},
+		})
+
+		api := coorddv1.NewCoorddClient((&secured{t: t}).grpc(load("admin", old, oldCA), first))
+		eventually(t, "status reports that "+want, func() bool {
+			r, _ := api.Status(timeout(t), &coorddv1.StatusRequest{Verdict: true})
+			return strings.Contains(r.GetVerdict().String(), want)
+		})
+	}
+}
+
 func TestStatusWarnsOfAFollowersCertificateAndPolicy(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, 3, allowCerts)

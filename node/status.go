@@ -133,6 +133,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			PolicyUnhealthy:          m.security.GetPolicyUnhealthy(), Revocations: m.security.GetRevocations(),
 			PolicyRules: m.security.GetPolicyRules(), ClockOffsetMs: m.ClockOffset.Milliseconds(),
 			CertificateRefused: m.security.GetCertificateRefused(), Settings: m.settings, DataDirError: m.DataDirError,
+			TrustedCas: m.security.GetTrustedCas(), RootCa: m.security.GetRootCa(),
 		})
 	}
 	for _, m := range s.Unjoined {

@@ -88,6 +88,10 @@ type CertificateStatus struct {
 	First     *x509.Certificate // the certificate that expires at NotAfter: Leaf, or one of its CAs
 	Err       error             // why that chain is invalid, or nil
 	ReloadErr error             // why its files could not replace it, or nil
+
+	// TrustedCAs and RootCA are opaque digests, for comparing members. They identify the CAs in use from the CA
+	// file, and the root of Leaf's chain. RootCA is empty if the file lacks that root.
+	TrustedCAs, RootCA string
 }
 
 // Status checks the files for a new certificate, and describes the one in use. It returns the zero
@@ -103,6 +107,7 @@ func (t *TLS) Status() CertificateStatus {
 	status := CertificateStatus{
 		Leaf: t.pair.loaded.Leaf, First: first, NotAfter: first.NotAfter,
 		Expiring: time.Now().After(certexpiry.WarnAt(first)), Err: err, ReloadErr: t.pair.readErr,
+		TrustedCAs: t.pair.trustedCAs, RootCA: t.pair.rootCA,
 	}
 	if t.pair.hung {
 		status.ReloadErr = fmt.Errorf("certificate file %s: its file system does not respond", t.pair.certFile)
@@ -172,7 +177,8 @@ func LoadTokenTLS(tokenFile, caFile string) (*TLS, error) {
 type rotatingCA struct {
 	file     string
 	reloader reloader
-	read     os.FileInfo // the file at the last successful load; only load uses it
+	read     os.FileInfo         // the file at the last successful load; only load uses it
+	certs    []*x509.Certificate // those in pool; only load and its caller use it
 	pool     atomic.Pointer[x509.CertPool]
 }
 
@@ -189,12 +195,17 @@ func (r *rotatingCA) load() error {
 		return nil
 	}
 
-	pool, err := readCA(r.file)
+	certs, err := readCA(r.file)
 	if err != nil {
 		return err
 	}
 
-	r.read = info
+	pool := x509.NewCertPool()
+	for _, cert := range certs {
+		pool.AddCert(cert)
+	}
+
+	r.read, r.certs = info, certs
 	r.pool.Store(pool)
 	return nil
 }
@@ -252,12 +263,13 @@ func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 	return t, nil
 }
 
-func readCA(file string) (*x509.CertPool, error) {
+func readCA(file string) ([]*x509.Certificate, error) {
 	data, err := os.ReadFile(file)
 	if err != nil {
 		return nil, fmt.Errorf("CA: %w", err)
 	}
-	pool, found := x509.NewCertPool(), false
+	var certs []*x509.Certificate
+	found := false
 	var expired error
 	for {
 		var block *pem.Block
@@ -271,7 +283,7 @@ func readCA(file string) (*x509.CertPool, error) {
 		if err != nil {
 			return nil, fmt.Errorf("CA file %s: %w", file, err)
 		}
-		pool.AddCert(cert) // even if it has expired, so that verification names it as the cause
+		certs = append(certs, cert) // even if it has expired, so that verification names it as the cause
 		if err := checkValidity(cert); err != nil {
 			expired = err
 			continue
@@ -280,7 +292,7 @@ func readCA(file string) (*x509.CertPool, error) {
 	}
 	switch {
 	case found:
-		return pool, nil
+		return certs, nil
 	case expired != nil:
 		return nil, fmt.Errorf("CA file %s: %w", file, expired)
 	}
@@ -317,6 +329,8 @@ type keyPair struct {
 	readErr  error             // the result of the last load attempt
 	hung     bool              // the files have not responded for hungAfter
 	trusted  bool              // a loaded certificate has had a chain to roots
+
+	trustedCAs, rootCA string // as in CertificateStatus
 
 	memberHost *string // nil for a client; see CheckMember
 }
@@ -364,6 +378,9 @@ func (k *keyPair) reload() {
 	defer k.mu.Unlock()
 	if err == nil {
 		err = k.replace(cert, k.ca.pool.Load())
+	}
+	if err == nil {
+		k.trustedCAs, k.rootCA = trustDigest(k.ca.certs), rootDigest(cert, k.ca.certs)
 	}
 	if caErr != nil && k.retryAt.IsZero() {
 		k.retryAt = time.Now().Add(time.Second)

@@ -99,11 +99,26 @@ func (v view) expiryWarnings() (problems problemList) {
 		case "client":
 			const cause = "the certificate of client %q at %s is valid only until %s"
 			problems.add(fmt.Sprintf(cause, c.Name, strings.Join(c.Hosts, ", "), end),
-				"renew it, as with coordd init --renew, and copy it there; an expired one cannot reconnect")
+				"renew it (coordd init FILE --renew) and copy it there; an expired one cannot reconnect")
 		case "ca":
 			problems.add(fmt.Sprintf("the certificate of the CA %q is valid only until %s", c.Name, end),
-				"change the CA, as with coordd init --rotate-ca start")
+				"change the CA (coordd init FILE --rotate-ca start)")
 		}
+	}
+
+	return problems
+}
+
+// caWarnings covers members that have missed a step of a change of the CA. Open connections hide that until
+// a failover.
+func (v view) caWarnings() (problems problemList) {
+	if some, others := v.disagree(member.GetTrustedCas); others != "" {
+		problems.add(fmt.Sprintf("the CAs trusted by %s differ from those trusted by %s", some, others),
+			"give every member its current CA file and certificate before the next step of changing the CA")
+	}
+	if some, others := v.disagree(member.GetRootCa); others != "" {
+		problems.add(fmt.Sprintf("the certificates of %s and of %s are from different root CAs", some, others),
+			"give every member a certificate from the new CA before you stop trusting the old one")
 	}
 
 	return problems
@@ -111,7 +126,7 @@ func (v view) expiryWarnings() (problems problemList) {
 
 // configWarnings covers certificates, policies and flags.
 func (v view) configWarnings() (problems problemList) {
-	problems = v.expiryWarnings()
+	problems = slices.Concat(v.expiryWarnings(), v.caWarnings())
 
 	var expiries []int64
 	for _, m := range v.members {

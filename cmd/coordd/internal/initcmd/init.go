@@ -271,10 +271,8 @@ func (d directory) nextStep() string {
 		return "coordd status --config " + config
 	case d.isNew:
 		return "coordd serve --config " + config
-	case d.Address == "":
-		return "nothing"
-	case slices.Contains(d.Changed, configFile):
+	case d.Address != "" && slices.Contains(d.Changed, configFile):
 		return "restart it, one member at a time"
 	}
-	return "nothing"
+	return "no restart is needed"
 }

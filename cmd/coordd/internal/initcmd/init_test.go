@@ -350,7 +350,14 @@ func TestReplacedStoreGetsCommands(t *testing.T) {
 		t.Cleanup(server.Close)
 		return "dynamodb://" + table + "?region=local&endpoint=" + server.URL
 	}
-	old, replacement := store("old"), store("new")
+
+	var table atomic.Pointer[fakedynamo.Table]
+	table.Store(fakedynamo.New("other")) // the new table does not exist yet
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		table.Load().ServeHTTP(w, r)
+	}))
+	t.Cleanup(server.Close)
+	old, replacement := store("old"), "dynamodb://new?region=local&endpoint="+server.URL
 
 	f.edit("clients:", "- "+store("kept")+"\n- "+old+"\nclients:")
 	f.init("")
@@ -359,11 +366,15 @@ func TestReplacedStoreGetsCommands(t *testing.T) {
 
 	v := f.init("")
 	want := "\n  cd 'c/members/a'\n  coordd arbiter remove '" + old + "' --config coordd.yaml" +
-		"\n  coordd arbiter add '" + replacement + "' --config coordd.yaml"
-	if len(v.Advice) != 1 || !strings.HasSuffix(v.Advice[0], want) {
+		"\n  coordd arbiter add '" + replacement + "' --config coordd.yaml\nUntil arbiter add is done"
+	if len(v.Advice) != 1 || !strings.Contains(v.Advice[0], want) {
 		t.Fatalf("got the advice %q, want %q", v.Advice, want)
 	}
+	if strings.Contains(fmt.Sprint(v.Warnings), "does not exist") {
+		t.Errorf("got the warnings %q, want none about the missing table", v.Warnings)
+	}
 
+	table.Store(fakedynamo.New("new"))
 	for _, args := range []string{"remove " + old, "add " + replacement} {
 		if code, _, stderr := f.coordd("arbiter " + args + " --yes --config c/members/a/coordd.yaml"); code != 0 {
 			t.Fatalf("%s: %s", args, stderr)

@@ -26,6 +26,9 @@ const (
 	stepFinish = "finish" // stop trusting the old CA
 )
 
+// stepIsDone is the condition for going on after a step.
+const stepIsDone = "coordd status is HEALTHY with no warning about CAs, and coordd job list --check passes"
+
 var rotationSteps = []string{stepStart, stepSwitch, stepFinish}
 
 // createCA creates a CA in the named directory, which appears atomically.
@@ -133,7 +136,8 @@ func (d outputDir) rotationAdvice(step string) []string {
 
 	switch {
 	case pending != "":
-		advice := []string{"The CA is being rotated. Copy every directory to all its machines. " +
+		advice := []string{"The CA is being rotated. Copy every directory to all its machines.\n" +
+			"Wait until " + stepIsDone + ".\n" +
 			"Only then run this command with --rotate-ca " + pending + "."}
 
 		if names := d.leftBehind(); len(names) > 0 {
@@ -143,7 +147,9 @@ func (d outputDir) rotationAdvice(step string) []string {
 		return advice
 
 	case step == stepFinish:
-		return []string{"Copy every directory to end the trust in the old CA. If its key was stolen, " +
+		return []string{"Copy every directory to end the trust in the old CA.\n" +
+			"Check that " + stepIsDone + ".\n" +
+			"If the old CA's key was stolen, " +
 			"then also restart the members one at a time, which closes the connections that are open."}
 	}
 	return nil

@@ -3,12 +3,15 @@ package initcmd
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/check"
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
@@ -24,9 +27,11 @@ func checkStores(ctx context.Context, s spec, id string, progress io.Writer, war
 	report := admincmd.CheckStores(ctx, s.stores, id)
 	change := storeChange{remove: report.Unlisted, add: report.Unused}
 
+	missing := missingStores(ctx, s, change.add)
+
 	for _, c := range report.Checks {
 		explained := c.Name == admincmd.VoteCheck && slices.Contains(slices.Concat(change.remove, change.add), c.Store)
-		if c.Result == check.OK || explained {
+		if c.Result == check.OK || explained || slices.Contains(missing, c.Store) {
 			continue
 		}
 
@@ -34,6 +39,23 @@ func checkStores(ctx context.Context, s spec, id string, progress io.Writer, war
 	}
 
 	return change
+}
+
+// missingStores returns those of the named stores whose table or container does not exist. Arbiter add creates it.
+func missingStores(ctx context.Context, s spec, names []string) (missing []string) {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+
+	for _, r := range s.stores {
+		if !slices.Contains(names, r.Name) {
+			continue
+		}
+		if _, err := r.Store.Load(ctx, check.ScratchKey); errors.Is(err, arbiter.ErrNoStore) {
+			missing = append(missing, r.Name)
+		}
+	}
+
+	return missing
 }
 
 // storeURLs returns the URLs by the stores' names. It keeps the known ones, for a later arbiter remove.
@@ -75,6 +97,19 @@ func (c storeChange) advice(s spec, urls map[string]string, dir outputDir) []str
 	}
 	for _, name := range c.add {
 		command("add", shellQuote(urls[name]))
+	}
+
+	if len(c.add) > 0 {
+		lines = append(
+			lines,
+			"Until arbiter add is done, the new store has no vote, so the cluster survives fewer failures.",
+		)
+	}
+	if len(c.remove) > 0 {
+		lines = append(
+			lines,
+			"Until arbiter remove is done, coordd status asks for the old store's URL. Ignore that advice.",
+		)
 	}
 
 	return []string{strings.Join(lines, "\n")}

@@ -5747,6 +5747,8 @@ type Member struct {
 	CertificateRefused       bool                   `protobuf:"varint,27,opt,name=certificate_refused,json=certificateRefused,proto3" json:"certificate_refused,omitempty"`                            // it uses an earlier certificate, because the one in its files is unusable
 	Settings                 map[string]string      `protobuf:"bytes,28,rep,name=settings,proto3" json:"settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // the flags that should match on all members; empty if it reports none
 	DataDirError             string                 `protobuf:"bytes,29,opt,name=data_dir_error,json=dataDirError,proto3" json:"data_dir_error,omitempty"`                                             // why it cannot open or change the files in its data directory, if it cannot
+	TrustedCas               string                 `protobuf:"bytes,30,opt,name=trusted_cas,json=trustedCas,proto3" json:"trusted_cas,omitempty"`                                                     // identifies the CAs that it trusts; empty if it reports none
+	RootCa                   string                 `protobuf:"bytes,31,opt,name=root_ca,json=rootCa,proto3" json:"root_ca,omitempty"`                                                                 // identifies the root CA of its certificate; empty if it reports none
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -5980,6 +5982,20 @@ func (x *Member) GetSettings() map[string]string {
 func (x *Member) GetDataDirError() string {
 	if x != nil {
 		return x.DataDirError
+	}
+	return ""
+}
+
+func (x *Member) GetTrustedCas() string {
+	if x != nil {
+		return x.TrustedCas
+	}
+	return ""
+}
+
+func (x *Member) GetRootCa() string {
+	if x != nil {
+		return x.RootCa
 	}
 	return ""
 }
@@ -6548,7 +6564,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1c\n" +
 	"\n" +
-	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\xab\b\n" +
+	"at_unix_ms\x18\x05 \x01(\x03R\batUnixMs\"\xe5\b\n" +
 	"\x06Member\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -6584,7 +6600,10 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x0fclock_offset_ms\x18\x1a \x01(\x03R\rclockOffsetMs\x12/\n" +
 	"\x13certificate_refused\x18\x1b \x01(\bR\x12certificateRefused\x12;\n" +
 	"\bsettings\x18\x1c \x03(\v2\x1f.coordd.v1.Member.SettingsEntryR\bsettings\x12$\n" +
-	"\x0edata_dir_error\x18\x1d \x01(\tR\fdataDirError\x1a;\n" +
+	"\x0edata_dir_error\x18\x1d \x01(\tR\fdataDirError\x12\x1f\n" +
+	"\vtrusted_cas\x18\x1e \x01(\tR\n" +
+	"trustedCas\x12\x17\n" +
+	"\aroot_ca\x18\x1f \x01(\tR\x06rootCa\x1a;\n" +
 	"\rSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xdd\x02\n" +

@@ -1857,6 +1857,8 @@ type Security struct {
 	PolicyRules              string                 `protobuf:"bytes,4,opt,name=policy_rules,json=policyRules,proto3" json:"policy_rules,omitempty"`
 	CertificateRefused       bool                   `protobuf:"varint,5,opt,name=certificate_refused,json=certificateRefused,proto3" json:"certificate_refused,omitempty"`
 	ClientCertificates       []*ClientCertificate   `protobuf:"bytes,6,rep,name=client_certificates,json=clientCertificates,proto3" json:"client_certificates,omitempty"` // not in Member; up to 32 that expire soon or were renewed
+	TrustedCas               string                 `protobuf:"bytes,7,opt,name=trusted_cas,json=trustedCas,proto3" json:"trusted_cas,omitempty"`
+	RootCa                   string                 `protobuf:"bytes,8,opt,name=root_ca,json=rootCa,proto3" json:"root_ca,omitempty"`
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -1931,6 +1933,20 @@ func (x *Security) GetClientCertificates() []*ClientCertificate {
 		return x.ClientCertificates
 	}
 	return nil
+}
+
+func (x *Security) GetTrustedCas() string {
+	if x != nil {
+		return x.TrustedCas
+	}
+	return ""
+}
+
+func (x *Security) GetRootCa() string {
+	if x != nil {
+		return x.RootCa
+	}
+	return ""
 }
 
 // ClientCertificate describes the certificate that a client has presented last from one host.
@@ -2498,14 +2514,17 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a>\n" +
 	"\x10RuleClientsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01J\x04\b\x04\x10\x05J\x04\b\x05\x10\x06J\x04\b\x1b\x10\x1c\"\xbe\x02\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01J\x04\b\x04\x10\x05J\x04\b\x05\x10\x06J\x04\b\x1b\x10\x1c\"\xf8\x02\n" +
 	"\bSecurity\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18\x01 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
 	"\x10policy_unhealthy\x18\x02 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
 	"\vrevocations\x18\x03 \x01(\tR\vrevocations\x12!\n" +
 	"\fpolicy_rules\x18\x04 \x01(\tR\vpolicyRules\x12/\n" +
 	"\x13certificate_refused\x18\x05 \x01(\bR\x12certificateRefused\x12R\n" +
-	"\x13client_certificates\x18\x06 \x03(\v2!.coordd.peer.v1.ClientCertificateR\x12clientCertificates\"\xe3\x01\n" +
+	"\x13client_certificates\x18\x06 \x03(\v2!.coordd.peer.v1.ClientCertificateR\x12clientCertificates\x12\x1f\n" +
+	"\vtrusted_cas\x18\a \x01(\tR\n" +
+	"trustedCas\x12\x17\n" +
+	"\aroot_ca\x18\b \x01(\tR\x06rootCa\"\xe3\x01\n" +
 	"\x11ClientCertificate\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04host\x18\x02 \x01(\tR\x04host\x12\x0e\n" +
