@@ -7,6 +7,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/pki/certexpiry"
 	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/domains"
@@ -19,17 +20,45 @@ const certificatePoll = 5 * time.Second
 // certificateWatcher reacts to changes of the member's certificate, and watches those of clients.
 type certificateWatcher struct {
 	*env
-	dir     *directory.Directory
-	local   *localMember
-	driver  *authorityDriver
-	domains *domains.Manager
+	dir       *directory.Directory
+	local     *localMember
+	driver    *authorityDriver
+	domains   *domains.Manager
+	timeOfDay *clusterClock
 }
 
-// trackClients keeps env.clientCerts up to date.
+// trackClients keeps env.clientCerts up to date, and closes the connections that the member would no longer accept.
 func (w *certificateWatcher) trackClients() {
+	var checker connectionChecker
 	for w.cfg.TLS != nil && w.ctx.Err() == nil {
 		w.pause(certificatePoll)
-		w.clientCerts.refresh(w.gate.CertifiedConns(), w.dir.Reachable())
+		open := w.gate.CertifiedConns()
+		w.clientCerts.refresh(open, w.dir.Reachable())
+
+		// Without a valid certificate of its own, the member would not get renewed clients back.
+		if own := w.cfg.TLS.Status(); own.Leaf != nil && own.Err == nil {
+			w.closeRejected(checker.check(open, w.cfg.TLS.ClientCAs(), w.timeOfDay.now()))
+		}
+	}
+}
+
+func (w *certificateWatcher) closeRejected(rejected map[*x509.Certificate]error) {
+	if len(rejected) == 0 {
+		return
+	}
+
+	var example *x509.Certificate
+	closed := w.gate.CloseIf(func(cert *x509.Certificate) bool {
+		if rejected[cert] == nil {
+			return false
+		}
+		example = cert
+		return true
+	})
+
+	if closed > 0 {
+		w.log.Warn("closed connections that were opened with certificates that are no longer valid",
+			"connections", closed, "example", certexpiry.Name(example), "err", rejected[example])
 	}
 }
 

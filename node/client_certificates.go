@@ -36,8 +36,13 @@ func (c *clientCertificates) observe(conn admission.CertifiedConn) {
 
 // refresh updates the report from this member's open connections and the peers' reports.
 func (c *clientCertificates) refresh(open []admission.CertifiedConn, peers []directory.Peer) {
+	now := time.Now()
+
+	var own []certexpiry.Use
 	for _, conn := range open {
-		c.observe(conn)
+		if mux.VerifyMember(conn.Chains) != nil {
+			own = append(own, certexpiry.NewUse(conn.Chains, conn.Source, conn.Opened, now))
+		}
 	}
 
 	var others []certexpiry.Use
@@ -47,11 +52,12 @@ func (c *clientCertificates) refresh(open []admission.CertifiedConn, peers []dir
 				Client: certexpiry.Client{Name: p.GetName(), Host: p.GetHost()}, CA: p.GetCa(),
 				Expires: time.UnixMilli(p.GetExpiresUnixMs()), WarnAt: time.UnixMilli(p.GetWarnUnixMs()),
 				Presented: time.UnixMilli(p.GetPresentedUnixMs()), Seen: time.UnixMilli(p.GetSeenUnixMs()),
+				Open: p.GetOpen(),
 			})
 		}
 	}
 
-	c.report.Store(new(c.tracker.Exchange(others, time.Now())))
+	c.report.Store(new(c.tracker.Exchange(own, others, now)))
 }
 
 func (c *clientCertificates) uses() []certexpiry.Use {
@@ -67,7 +73,7 @@ func (c *clientCertificates) proto() (report []*peerv1.ClientCertificate) {
 		report = append(report, &peerv1.ClientCertificate{
 			Name: u.Name, Host: u.Host, Ca: u.CA,
 			ExpiresUnixMs: u.Expires.UnixMilli(), WarnUnixMs: u.WarnAt.UnixMilli(),
-			PresentedUnixMs: u.Presented.UnixMilli(), SeenUnixMs: u.Seen.UnixMilli(),
+			PresentedUnixMs: u.Presented.UnixMilli(), SeenUnixMs: u.Seen.UnixMilli(), Open: u.Open,
 		})
 	}
 

@@ -161,7 +161,9 @@ func (p *parts) connect(e *env) {
 	*p.health = healthChecker{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
 	}
-	p.certificates = &certificateWatcher{env: e, dir: p.dir, local: p.local, driver: p.driver, domains: p.domains}
+	p.certificates = &certificateWatcher{
+		env: e, dir: p.dir, local: p.local, driver: p.driver, domains: p.domains, timeOfDay: p.timeOfDay,
+	}
 	*p.listeners = listeners{
 		env: e, local: p.local, links: p.links, backend: p.backend, router: p.router, syncer: p.syncer, runs: p.runs,
 		health: p.health, reporter: p.reporter, admin: p.admin, peers: p.peers, authorizer: p.authorizer,

@@ -190,11 +190,37 @@ func TestStatusNamesAnExpiringClientUntilItsRenewal(t *testing.T) {
 
 	// Certificates are backdated by five minutes, so this one is in its last quarter.
 	job := loadFiles(must(pki.Client(s.dir, "job", 90*time.Second)))
-	must(s.dial(job, leader).Acquire(timeout(t), "a"))
+	lease := must(s.dial(job, leader).Acquire(timeout(t), "a"))
 	await(true)
 
 	must(pki.Client(s.dir, "job", 50*time.Minute))
 	await(false)
+
+	before := lease.Deadline()
+	eventually(t, "the lease is renewed or lost", func() bool {
+		return before.Before(lease.Deadline()) || lease.Err() != nil
+	})
+	if err := lease.Err(); err != nil {
+		t.Errorf("the lease from before the renewal: %v", err)
+	}
+}
+
+func TestExpiryEndsAClientsConnection(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 1, allowCerts)
+	job := loadFiles(must(pki.Client(s.dir, "job", 8*time.Second)))
+
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	stream := must(coorddv1.NewCoorddClient(s.grpc(job, s.nodes[0])).Watch(ctx, &coorddv1.WatchRequest{}))
+
+	var err error
+	for err == nil {
+		_, err = stream.Recv()
+	}
+	if ctx.Err() != nil || job.Status().Err == nil {
+		t.Errorf("the watch ended with %v, want it to end once the certificate has expired", err)
+	}
 }
 
 // Otherwise a member without a policy would accept revoked certificates unnoticed.

@@ -65,6 +65,7 @@ type link struct {
 	broken       atomic.Bool  // the other side has closed the latest connection
 	lastRead     atomic.Int64 // the link's age when the node last sent data
 	reads        atomic.Int64 // how often it has done so
+	calls        atomic.Int64 // unary ones in progress
 	timeouts     atomic.Int64 // consecutive visits of searches that timed out while it was connected
 	rejected     atomic.Bool  // a search or reopen has had an error from the node
 	// queuedAt is when the member last reported that the latest dial's handshake is queued, or nil.
@@ -117,7 +118,12 @@ func newLink(
 
 		open, onClose := context.WithCancel(context.Background())
 		if presented != nil {
-			go presentRenewals(open, t, n, dialAddr(addr), presented)
+			// Members count a certificate as in use while a connection that was opened with it lasts.
+			go func() {
+				if awaitRenewal(open, t, n, dialAddr(addr), presented) {
+					l.closeBetweenCalls(open, conn)
+				}
+			}()
 		}
 		return &linkConn{Conn: conn, link: l, onClose: onClose}, nil
 	}
@@ -186,6 +192,9 @@ func (l *link) unary(
 	ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker,
 	opts ...grpc.CallOption,
 ) error {
+	l.calls.Add(1)
+	defer l.calls.Add(-1)
+
 	var to peer.Peer // stays empty if the request was never sent
 	err := invoke(ctx, method, req, reply, cc, append(slices.Clip(opts), grpc.Peer(&to))...)
 	switch {
@@ -391,7 +400,7 @@ func (c *Conn) suspect(l *link) bool {
 }
 
 // hasOldName reports whether the client's certificate has another name than when l connected. Members then
-// apply the wrong policy rules. A mere renewal is not worth a handshake.
+// apply the wrong policy rules. A mere renewal is left to awaitRenewal.
 func (c *Conn) hasOldName(l *link) bool {
 	name := l.name.Load()
 	return name != nil && *name != c.cfg.TLS.commonName()

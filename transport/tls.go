@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"bytes"
 	"cmp"
 	"crypto/tls"
 	"crypto/x509"
@@ -140,10 +141,18 @@ func (t *TLS) ClientConfig() *tls.Config {
 	return config
 }
 
+// ClientCAs returns the CAs that Server trusts now, which follow the CA file. Server must not be nil.
+func (t *TLS) ClientCAs() *x509.CertPool {
+	if t.roots == nil || t.Server.ClientCAs != t.firstRoots {
+		return t.Server.ClientCAs
+	}
+	return t.roots()
+}
+
 // serverConfig is the GetConfigForClient of Server. It returns nil while the CA file is unchanged.
 func (t *TLS) serverConfig(*tls.ClientHelloInfo) (*tls.Config, error) {
-	roots := t.roots()
-	if roots == t.firstRoots || t.Server.ClientCAs != t.firstRoots {
+	roots := t.ClientCAs()
+	if roots == t.Server.ClientCAs {
 		return nil, nil
 	}
 
@@ -291,6 +300,8 @@ func readCA(file string) ([]*x509.Certificate, error) {
 		found = true
 	}
 	switch {
+	case found && bytes.Contains(data, []byte("-----BEGIN")): // the rest would no longer be trusted
+		return nil, fmt.Errorf("CA file %s: its last certificate is incomplete; copy the file again", file)
 	case found:
 		return certs, nil
 	case expired != nil:

@@ -440,6 +440,12 @@ func TestCAIsReloaded(t *testing.T) {
 	replace(old.caFile, []byte("damaged"))
 	await("with a damaged file", client, addr, nil)
 
+	replace(old.caFile, append(oldPEM, nextPEM[:len(nextPEM)/2]...))
+	if _, err := transport.LoadTokenTLS(next.caFile, old.caFile); !strings.Contains(fmt.Sprint(err), "incomplete") {
+		t.Errorf("with a half-copied file: got %v, want it refused", err)
+	}
+	await("with a half-copied file", client, addr, nil)
+
 	replace(old.caFile, oldPEM)
 	await("after the trust has ended", client, addr, transport.ErrTLS)
 }

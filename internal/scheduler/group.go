@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -18,6 +19,9 @@ import (
 const (
 	// heartbeatDelay lets jobs that are added together share their first heartbeat.
 	heartbeatDelay = 20 * time.Millisecond
+
+	// outageAfter is how long heartbeats must fail to be logged. A failover is shorter.
+	outageAfter = runs.SchedulerTimeout / 2
 
 	// flushTimeout limits how long the last heartbeat delays an exit.
 	flushTimeout = time.Second
@@ -175,8 +179,8 @@ func (g *Group) markChanged() {
 	signal(g.changed)
 }
 
-// SendHeartbeats sends heartbeats until ctx ends.
-func (g *Group) SendHeartbeats(ctx context.Context) {
+// SendHeartbeats sends heartbeats until ctx ends. It calls warnf once for each outage.
+func (g *Group) SendHeartbeats(ctx context.Context, warnf func(format string, args ...any)) {
 	backend, err := g.client.Runs()
 	if err != nil {
 		return // each scheduler's first call fails too
@@ -184,6 +188,7 @@ func (g *Group) SendHeartbeats(ctx context.Context) {
 
 	id := leases.NewID()
 	next := time.After(runs.HeartbeatInterval)
+	outage := outageLog{warnf: warnf}
 	var last map[string]uint32
 	for {
 		select {
@@ -203,15 +208,45 @@ func (g *Group) SendHeartbeats(ctx context.Context) {
 		}
 
 		call, cancel := context.WithTimeout(ctx, runs.SchedulerTimeout/2)
+		started := time.Now()
 		versions, err := backend.Heartbeat(call, req)
 		cancel()
 		close(sent)
+		if ctx.Err() != nil {
+			return
+		}
+
+		outage.record(started, err)
 		if err != nil {
-			continue // the cluster reports a scheduler whose heartbeats fail
+			continue
 		}
 
 		g.wake(last, versions)
 		last = versions
+	}
+}
+
+// outageLog logs when heartbeats keep failing, and when they work again.
+type outageLog struct {
+	warnf  func(format string, args ...any)
+	since  time.Time // the start of the first of the consecutive failures, or zero
+	logged bool
+}
+
+// record takes the start and the result of a heartbeat.
+func (o *outageLog) record(started time.Time, err error) {
+	if err == nil {
+		if o.logged {
+			o.warnf("cron: heartbeats reach the cluster again")
+		}
+		o.since, o.logged = time.Time{}, false
+		return
+	}
+
+	o.since = cmp.Or(o.since, started)
+	if !o.logged && time.Since(o.since) >= outageAfter {
+		o.warnf("cron: heartbeats keep failing, so this scheduler may be unable to run jobs: %s", errs.OneLine(err))
+		o.logged = true
 	}
 }
 

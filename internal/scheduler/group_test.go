@@ -1,6 +1,11 @@
 package scheduler
 
 import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -38,6 +43,53 @@ func TestIdleJobIsListedWhileAnotherDrains(t *testing.T) {
 		time.Sleep(runs.SchedulerTimeout)
 		if h, _ := g.nextHeartbeat(leases.ID{}); len(h.Leases) > 0 {
 			t.Errorf("got %v, want no jobs", h.Leases)
+		}
+	})
+}
+
+// flakyCluster is a Client whose heartbeats fail while down is set.
+type flakyCluster struct {
+	Client
+	down atomic.Bool
+}
+
+type flakyBackend struct {
+	runs.Backend
+	down *atomic.Bool
+}
+
+func (c *flakyCluster) Runs() (runs.Backend, error) { return flakyBackend{down: &c.down}, nil }
+
+func (b flakyBackend) Heartbeat(context.Context, runs.Heartbeat) (map[string]uint32, error) {
+	if b.down.Load() {
+		return nil, errors.New("bad certificate")
+	}
+	return nil, nil
+}
+
+func TestFailingHeartbeatsAreLoggedOncePerOutage(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		var cluster flakyCluster
+		g := NewGroup(&cluster, leases.Owner{})
+		g.Add("job", 1)
+
+		lines := make(chan string, 1000)
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		go g.SendHeartbeats(ctx, func(format string, args ...any) { lines <- fmt.Sprintf(format, args...) })
+
+		for _, outage := range []time.Duration{runs.HeartbeatInterval, time.Minute, time.Minute} {
+			cluster.down.Store(true)
+			time.Sleep(outage)
+			cluster.down.Store(false)
+			time.Sleep(time.Minute)
+		}
+
+		if len(lines) != 4 {
+			t.Fatalf("got %d lines, want the start and the end of two outages", len(lines))
+		}
+		if got := <-lines; !strings.Contains(got, "bad certificate") {
+			t.Errorf("got %q, want the cause", got)
 		}
 	})
 }

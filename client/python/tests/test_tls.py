@@ -2,6 +2,7 @@
 
 import contextlib
 import ipaddress
+import itertools
 import re
 import socket
 import socketserver
@@ -329,3 +330,14 @@ def test_host_names(
 @pytest.mark.parametrize("name, matches", [("ephemeral.coordd.invalid", True), ("*.coordd.invalid", False)])
 def test_ephemeral_certificate_is_valid_at_any_address(name: str, matches: bool) -> None:
     assert _tls.names_host((("DNS", name),), "10.1.0.7") == matches
+
+
+def test_stream_ends_after_a_renewal(member: Member, valid: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_request, "CHECK_FILES_EVERY", 0.0)
+    client = coordd.Client(member.addr, **valid)
+    _, request = client._transport.call(f"{_request.SUBSCRIBE_PATH}?topic=news&follow=true", purpose="subscribe")
+
+    write(valid["cert"].parent, job())
+    client.publish("news", b"a")
+    client.publish("news", b"b")
+    assert len(list(itertools.islice(request.read_stream(PATIENCE), 2))) == 1

@@ -57,19 +57,19 @@ func TestNightlyClientIsRemembered(t *testing.T) {
 	tracker.Observe(use("a", 20*day, 0, 0))
 	tracker.Observe(use("b", 31*day, 0, 0))
 
-	wantHosts(t, tracker.Exchange(nil, start.Add(2*day)), "a")
-	wantHosts(t, tracker.Exchange(nil, start.Add(3*day)), "")
+	wantHosts(t, tracker.Exchange(nil, nil, start.Add(2*day)), "a")
+	wantHosts(t, tracker.Exchange(nil, nil, start.Add(3*day)), "")
 }
 
 func TestRenewalEndsTheWarningForItsHost(t *testing.T) {
 	var tracker Tracker
 	tracker.Observe(use("a", 365*day, time.Second, time.Second))
 
-	// Both hosts still have a connection from before.
+	// Both hosts had a connection from before.
 	tracker.Observe(use("a", 20*day, 0, time.Hour))
 	tracker.Observe(use("b", 20*day, 0, time.Hour))
 
-	wantHosts(t, tracker.Exchange(nil, start.Add(time.Hour)), "b")
+	wantHosts(t, tracker.Exchange(nil, nil, start.Add(time.Hour)), "b")
 }
 
 func TestMembersShareWarningsAndRenewals(t *testing.T) {
@@ -80,12 +80,12 @@ func TestMembersShareWarningsAndRenewals(t *testing.T) {
 	first.Observe(use("b", 20*day, 0, 0))
 	second.Observe(use("a", 365*day, day, day))
 
-	report := first.Exchange(nil, now)
-	wantHosts(t, third.Exchange(report, now), "ab")
-	wantHosts(t, first.Exchange(second.Exchange(report, now), now), "b")
+	report := first.Exchange(nil, nil, now)
+	wantHosts(t, third.Exchange(nil, report, now), "ab")
+	wantHosts(t, first.Exchange(nil, second.Exchange(nil, report, now), now), "b")
 
 	fromWrongClock := []Use{use("a", 365*day, 350*day, 350*day)}
-	wantHosts(t, first.Exchange(fromWrongClock, now), "b")
+	wantHosts(t, first.Exchange(nil, fromWrongClock, now), "b")
 }
 
 func TestTrackerIsBounded(t *testing.T) {
@@ -97,7 +97,25 @@ func TestTrackerIsBounded(t *testing.T) {
 		tracker.Observe(use(fmt.Sprint("expiring", i), day, 0, 0))
 	}
 
-	if report := tracker.Exchange(nil, start); len(report) != maxReported || len(tracker.uses) != maxTracked {
+	if report := tracker.Exchange(nil, nil, start); len(report) != maxReported || len(tracker.uses) != maxTracked {
 		t.Errorf("reports %d of %d uses, want %d of %d", len(report), len(tracker.uses), maxReported, maxTracked)
 	}
+}
+
+// Two processes share a name and a host, and only one is renewed.
+func TestRenewalDoesNotHideAnOpenConnection(t *testing.T) {
+	var first, second Tracker
+	now := start.Add(time.Hour)
+	old, renewed := use("a", 20*day, 0, time.Hour), use("a", 365*day, time.Minute, time.Hour)
+
+	report := first.Exchange([]Use{old, renewed}, nil, now)
+	wantHosts(t, report, "a")
+
+	relayed := second.Exchange([]Use{renewed}, report, now)
+	wantHosts(t, relayed, "a")
+
+	// The old connection has ended.
+	report = first.Exchange([]Use{renewed}, relayed, now)
+	wantHosts(t, report, "")
+	wantHosts(t, second.Exchange([]Use{renewed}, report, now), "")
 }

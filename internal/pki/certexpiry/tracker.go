@@ -25,7 +25,7 @@ const (
 // Client is a common name at one host. Clients often share a certificate, and each host's copy is renewed apart.
 type Client struct{ Name, Host string }
 
-// Use describes the certificate that a client has presented last.
+// Use describes a certificate that a client has presented.
 type Use struct {
 	Client
 	CA        string    // the common name of the CA, if that expires first
@@ -33,6 +33,7 @@ type Use struct {
 	WarnAt    time.Time
 	Presented time.Time // when the connection was opened
 	Seen      time.Time // when the client last had a connection
+	Open      bool      // in a report: the reporting member has a connection with it now
 }
 
 // NewUse describes a connection from host that is open now. chains are its verified chains.
@@ -76,7 +77,7 @@ type Tracker struct {
 	uses map[Client]Use
 }
 
-// Observe records u. Of a client's connections, the newest decides, because an older one may have been
+// Observe records u. Of a client's past connections, the newest decides, because an older one may have been
 // opened before a renewal. A full Tracker accepts a new client only if u is expiring.
 func (t *Tracker) Observe(u Use) {
 	t.mu.Lock()
@@ -91,6 +92,7 @@ func (t *Tracker) Observe(u Use) {
 	if old.Presented.After(u.Presented) {
 		latest = old
 	}
+	latest.Open = false
 	latest.Seen = slices.MaxFunc([]time.Time{old.Seen, u.Seen}, time.Time.Compare)
 
 	if t.uses == nil {
@@ -122,14 +124,36 @@ func (t *Tracker) makeRoom(u Use) bool {
 	return false
 }
 
-// Exchange takes in the other members' reports, and returns this member's. That has the 16 expiring uses
-// that end first, followed by up to 16 renewals that the others have missed.
-func (t *Tracker) Exchange(others []Use, now time.Time) []Use {
+// Exchange takes in this member's open connections and the other members' reports, and returns this member's
+// report. That has the 16 expiring uses that end first, followed by up to 16 renewals that the others have missed.
+//
+// A renewal does not hide a certificate on an open connection, because processes may share a name and a host.
+func (t *Tracker) Exchange(open, others []Use, now time.Time) []Use {
+	connected := map[Client]Use{} // the first to expire on an open connection to any member
+	addConnected := func(u Use) {
+		first, found := connected[u.Client]
+		if u.Expiring() && (!found || u.Expires.Before(first.Expires)) {
+			connected[u.Client] = u
+		}
+	}
+
+	for _, u := range open {
+		t.Observe(u)
+		u.Open = true
+		addConnected(u)
+	}
+
 	warned := map[Client]bool{}
 	for _, u := range others {
-		if u.current(now) {
-			t.Observe(u)
-			warned[u.Client] = warned[u.Client] || u.Expiring()
+		if !u.current(now) {
+			continue
+		}
+
+		t.Observe(u)
+		warned[u.Client] = warned[u.Client] || u.Expiring()
+		if u.Open {
+			u.Open = false // or the members would confirm it to each other forever
+			addConnected(u)
 		}
 	}
 
@@ -138,8 +162,13 @@ func (t *Tracker) Exchange(others []Use, now time.Time) []Use {
 
 	maps.DeleteFunc(t.uses, func(_ Client, u Use) bool { return !u.current(now) })
 
-	var expiring, renewed []Use
+	expiring := slices.Collect(maps.Values(connected))
+	var renewed []Use
 	for _, u := range t.uses {
+		if _, listed := connected[u.Client]; listed {
+			continue
+		}
+
 		if u.Expiring() {
 			expiring = append(expiring, u)
 		} else if warned[u.Client] {

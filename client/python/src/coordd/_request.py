@@ -21,6 +21,7 @@ IdleSelector = getattr(selectors, "PollSelector", selectors.SelectSelector)  # t
 
 CLUSTER_HEADER = "Coordd-Cluster-Id"
 SUBSCRIBE_PATH = "/v1/subscribe"  # its response is a stream of JSON lines
+CHECK_FILES_EVERY = 5.0  # seconds between a stream's checks of the TLS files
 MAX_RESPONSE_BYTES = 128 << 20  # 64 conflicting checkpoint versions in base64
 SLOW_HANDSHAKE = 1.0  # seconds that show an overloaded member
 
@@ -212,13 +213,22 @@ class Request:
         return self._decode(status, text)
 
     def read_stream(self, timeout: float) -> Iterator[Json]:
-        """Yield a stream's lines after the first, until it ends, breaks or is silent for timeout."""
+        """Yield a stream's lines after the first, until it ends, breaks or is silent for timeout.
+
+        It also ends when the TLS files change, because members count the connection's certificate as in use.
+        """
         assert self._stream and self._socket and self.connection
         broken = contextlib.suppress(OSError, ValueError, http.client.HTTPException)
         with contextlib.closing(self.connection), self._stream, broken:
             self._socket.settimeout(timeout)
+            check_at = now() + CHECK_FILES_EVERY
             while line := self._stream.readline(MAX_RESPONSE_BYTES):
                 yield json.loads(line)
+                if self._credentials and now() >= check_at:
+                    check_at = now() + CHECK_FILES_EVERY
+                    self._credentials.refresh()
+                    if self._credentials.context() is not self.connection.context:
+                        return
 
     def _decode(self, status: int, text: bytes) -> Json | Error:
         try:

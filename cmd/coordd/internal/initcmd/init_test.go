@@ -314,7 +314,7 @@ func TestRotateCA(t *testing.T) {
 			"finish", "switch", "a[member.key member.pem]b[member.key member.pem]job[client.key client.pem]",
 			"--rotate-ca finish",
 		},
-		{"start", "finish", "a[ca.pem]b[ca.pem]job[ca.pem]", "restart the members"},
+		{"start", "finish", "a[ca.pem]b[ca.pem]job[ca.pem]", "closes the connections"},
 	} {
 		if code, _, _ := f.coordd("init c.yaml --rotate-ca " + step.early); code != cli.ExitUsage {
 			t.Errorf("%s before %s: got code %d", step.early, step.name, code)

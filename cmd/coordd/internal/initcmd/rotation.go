@@ -149,8 +149,7 @@ func (d outputDir) rotationAdvice(step string) []string {
 	case step == stepFinish:
 		return []string{"Copy every directory to end the trust in the old CA.\n" +
 			"Check that " + stepIsDone + ".\n" +
-			"If the old CA's key was stolen, " +
-			"then also restart the members one at a time, which closes the connections that are open."}
+			"Each member closes the connections that were opened with the old certificates."}
 	}
 	return nil
 }

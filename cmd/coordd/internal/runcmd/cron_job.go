@@ -43,7 +43,7 @@ func (j *cronJob) loop(ctx context.Context, c *client.Client) error {
 
 	if j.group == nil {
 		j.group = scheduler.NewGroup(c, j.owner())
-		go j.group.SendHeartbeats(ctx)
+		go j.group.SendHeartbeats(ctx, j.warnf)
 
 		j.group.Add(j.name, j.definition())
 		j.onDrain = func() { j.group.Drain(j.name) }

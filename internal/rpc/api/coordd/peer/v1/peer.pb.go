@@ -1959,6 +1959,7 @@ type ClientCertificate struct {
 	WarnUnixMs      int64                  `protobuf:"varint,5,opt,name=warn_unix_ms,json=warnUnixMs,proto3" json:"warn_unix_ms,omitempty"`                // from when it expires soon
 	PresentedUnixMs int64                  `protobuf:"varint,6,opt,name=presented_unix_ms,json=presentedUnixMs,proto3" json:"presented_unix_ms,omitempty"` // when the connection was opened
 	SeenUnixMs      int64                  `protobuf:"varint,7,opt,name=seen_unix_ms,json=seenUnixMs,proto3" json:"seen_unix_ms,omitempty"`                // when the client last had a connection
+	Open            bool                   `protobuf:"varint,8,opt,name=open,proto3" json:"open,omitempty"`                                                // the reporting member has a connection with it now
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2040,6 +2041,13 @@ func (x *ClientCertificate) GetSeenUnixMs() int64 {
 		return x.SeenUnixMs
 	}
 	return 0
+}
+
+func (x *ClientCertificate) GetOpen() bool {
+	if x != nil {
+		return x.Open
+	}
+	return false
 }
 
 type JoinRequest struct {
@@ -2524,7 +2532,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x13client_certificates\x18\x06 \x03(\v2!.coordd.peer.v1.ClientCertificateR\x12clientCertificates\x12\x1f\n" +
 	"\vtrusted_cas\x18\a \x01(\tR\n" +
 	"trustedCas\x12\x17\n" +
-	"\aroot_ca\x18\b \x01(\tR\x06rootCa\"\xe3\x01\n" +
+	"\aroot_ca\x18\b \x01(\tR\x06rootCa\"\xf7\x01\n" +
 	"\x11ClientCertificate\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04host\x18\x02 \x01(\tR\x04host\x12\x0e\n" +
@@ -2534,7 +2542,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"warnUnixMs\x12*\n" +
 	"\x11presented_unix_ms\x18\x06 \x01(\x03R\x0fpresentedUnixMs\x12 \n" +
 	"\fseen_unix_ms\x18\a \x01(\x03R\n" +
-	"seenUnixMs\"m\n" +
+	"seenUnixMs\x12\x12\n" +
+	"\x04open\x18\b \x01(\bR\x04open\"m\n" +
 	"\vJoinRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x14\n" +
