@@ -117,7 +117,8 @@ func (t *Tracker) makeRoom(u Use) bool {
 			delete(t.uses, client)
 			return true
 		}
-		if tries++; tries == 32 {
+		tries++
+		if tries == 32 {
 			break
 		}
 	}

@@ -83,7 +83,7 @@ func (d outputDir) rotate(step string) error {
 		return d.createCA(nextCA)
 
 	case step == stepSwitch && d.has(nextCA):
-		// The new directory has no keys, so everyone gets a new one. Whoever stole the CA's key has the others too.
+		// The new directory has no keys, so everyone gets a new one. A thief of the CA's key has the others too.
 		if err := os.Rename(d.path(currentCA), d.path(previousCA)); err != nil {
 			return err
 		}
