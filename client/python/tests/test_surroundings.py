@@ -87,7 +87,7 @@ from gevent import monkey
 monkey.patch_all()
 coordd._tls.read_ca = lambda _: None
 coordd._tls.Credentials._load_context = lambda *_: __import__("ssl").create_default_context()
-credentials = coordd._tls.Credentials("ca", "", "", sys.argv[1])
+credentials = coordd._tls.Credentials(os.devnull, "", "", sys.argv[1])
 os.unlink(sys.argv[1])
 os.mkfifo(sys.argv[1])
 credentials.refresh()
