@@ -37,7 +37,8 @@ def free_ports() -> int:
         first = random.randrange(2000, 9000)
         with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
             for port in range(first, first + 22):
-                stack.enter_context(socket.create_server(("127.0.0.1", port)))
+                # Without SO_REUSEADDR, which some of the tests' servers lack, a port in TIME_WAIT is not free.
+                stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
             return first
 
 
