@@ -38,6 +38,7 @@ func (m *Memory) CompareAndSwap(ctx context.Context, key string, from Version, w
 	if err := ContextErr(ctx); err != nil {
 		return Unreachable(key, err)
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	found := m.registers[key]
@@ -47,6 +48,7 @@ func (m *Memory) CompareAndSwap(ctx context.Context, key string, from Version, w
 		}
 		return &ConflictError{Key: key, From: from, Found: found}
 	}
+
 	m.registers[key] = Register{Version: cmp.Or(w.Version, from+1), Nonce: w.Nonce, Data: bytes.Clone(w.Data)}
 	return nil
 }

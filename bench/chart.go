@@ -34,19 +34,23 @@ func (r *report) chart() string {
 		fmt.Fprintf(&body, "<text x='%.1f' y='%.1f' class='%s' text-anchor='%s'>%s</text>\n",
 			x, y, class, anchor, html.EscapeString(s))
 	}
+
 	dot := func(x, y float64, program, label string) {
 		fmt.Fprintf(&body, "<circle cx='%.1f' cy='%.1f' r='5' class='%s'/>\n", x, y-4.5, program)
 		text(x+9, y, "", "start", label)
 	}
+
 	for i, name := range []string{"coordd", "etcd", "Redis"} { // the legend
 		dot(25+75*float64(i), 30, strings.ToLower(name), name)
 	}
+
 	value := func(s system, workers int, m metric) float64 {
 		if row := r.row(fmt.Sprintf("%s/%d", s.name, workers)); row != nil {
 			return row.median(m)
 		}
 		return 0
 	}
+
 	var shown []system
 	var ys []float64
 	y := float64(top)
@@ -68,6 +72,7 @@ func (r *report) chart() string {
 		}
 		y += 12
 	}
+
 	for _, p := range []struct {
 		x           float64
 		title, note string
@@ -79,7 +84,8 @@ func (r *report) chart() string {
 	} {
 		text(p.x, 30, "bold", "start", p.title)
 		text(p.x, 46, "note", "start", p.note)
-		low, high := math.Inf(1), math.Inf(-1) // powers of ten
+		low := math.Inf(1)
+		high := math.Inf(-1) // powers of ten
 		for _, s := range shown {
 			if v := value(s, p.workers, p.metric); v > 0 {
 				low, high = min(low, math.Floor(math.Log10(v))), max(high, math.Floor(math.Log10(v))+1)
@@ -99,6 +105,7 @@ func (r *report) chart() string {
 			dot(position(math.Log10(v)), ys[i], s.servers.program, number(v))
 		}
 	}
+
 	text(20, y+44, "note", "start", fmt.Sprintf("Logarithmic axes. Clients and servers share %d cores (%s). %s",
 		r.Machine.Cores, r.Machine.CPU, r.method()))
 	return fmt.Sprintf(

@@ -31,23 +31,28 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 	if s.held > 0 {
 		return b.startHolding(ctx, s.held)
 	}
+
 	names := []string{"n1", "n2", "n3"}
 	if s.wan {
 		names = append(names, "n4")
 	}
+
 	listen, err := b.addresses(len(names))
 	if err != nil {
 		return err
 	}
+
 	replica, endpoint, err := b.startStore(ctx)
 	if err != nil {
 		return err
 	}
+
 	stores := []storeset.Replica{replica}
 	info, err := setup.Init(ctx, stores, setup.Settings{}, storeset.Options{})
 	if err != nil {
 		return err
 	}
+
 	store := storeset.New(info.ID, stores, nil)
 	b.onClose(store.Close)
 	common := []string{"serve", "--http", "off", "--arbiter", storeURL(endpoint), "--arbiter-id", info.ID}
@@ -59,6 +64,7 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 		}
 		common = append(common, flags...)
 	}
+
 	var embedded *node.Node
 	advertised := slices.Clone(listen)
 	for i, name := range names {
@@ -87,12 +93,14 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 			return err
 		}
 	}
+
 	leader, err := b.awaitLeader(ctx, func(ctx context.Context) (int, error) {
 		return coorddLeader(ctx, names, listen, tls)
 	})
 	if err != nil {
 		return err
 	}
+
 	b.leader = b.pid(names[leader])
 	// The leader comes first, so it also becomes the delegate. Clients are at its site.
 	addrs := slices.Concat(advertised[leader:], advertised[:leader])
@@ -102,6 +110,7 @@ func (b *testbed) startCoordd(ctx context.Context, s servers) error {
 		direct := map[string]string{advertised[leader]: listen[leader], advertised[leader^1]: listen[leader^1]}
 		options = append(options, client.WithNetwork(siteNetwork{transport.TCP(), direct}))
 	}
+
 	b.open = coorddOpener(addrs, tls, embedded, options)
 	return nil
 }
@@ -146,14 +155,17 @@ func (b *testbed) startHolding(ctx context.Context, count int) error {
 	} else if err := n.WaitReady(ctx); err != nil {
 		return err
 	}
+
 	session, err := n.Open(ctx, leases.NewID(), "", func(leases.Event) {})
 	if err != nil {
 		return err
 	}
+
 	b.onClose(func() { session.Close() })
 	b.open = func(r *row) (*harness.Target, error) {
 		return openClients(r, func() (*client.Client, error) { return client.New(n), nil })
 	}
+
 	g, ctx := errgroup.WithContext(ctx)
 	for first := range many {
 		g.Go(func() (err error) {
@@ -194,13 +206,17 @@ func coorddLeader(ctx context.Context, names, addrs []string, tls *transport.TLS
 	if err != nil {
 		return 0, err
 	}
-	c, voters := status.GetCluster(), 0
+
+	c := status.GetCluster()
+	voters := 0
 	for _, m := range c.GetMembers() {
 		if m.GetVoter() && m.GetReachable() {
 			voters++
 		}
 	}
-	leader, mode := slices.Index(names, c.GetLeader()), c.GetAuthority().GetMode()
+
+	leader := slices.Index(names, c.GetLeader())
+	mode := c.GetAuthority().GetMode()
 	if leader < 0 || !c.GetServing() || voters < len(names) || mode != "raft" {
 		return 0, fmt.Errorf("coordd is %s in mode %q with %d of %d voters", c.GetState(), mode, voters, len(names))
 	}

@@ -75,6 +75,7 @@ func runFailovers(ctx context.Context, s settings) error {
 	if err := os.WriteFile(filepath.Join(s.out, "failover.md"), []byte(text), 0o666); err != nil {
 		return err
 	}
+
 	fmt.Fprintf(os.Stderr, "wrote failover.md to %s\n", s.out)
 
 	if slices.ContainsFunc(trials, func(t *trial) bool { return t.err != nil }) {
@@ -108,6 +109,7 @@ func (t *trial) run(ctx context.Context, s settings) (err error) {
 	if err := b.init(memoryDir); err != nil {
 		return err
 	}
+
 	t.cluster, err = t.row.start(ctx, b)
 	if err != nil {
 		return err
@@ -117,6 +119,7 @@ func (t *trial) run(ctx context.Context, s settings) (err error) {
 	if err != nil {
 		return err
 	}
+
 	t.leader = t.cluster.members[leader]
 
 	survivor := slices.IndexFunc(t.cluster.members, func(m member) bool { return m.site != t.leader.site })
@@ -124,6 +127,7 @@ func (t *trial) run(ctx context.Context, s settings) (err error) {
 	if err != nil {
 		return err
 	}
+
 	probing.Go(func() { t.probe.run(ctx, lock) })
 
 	if err := harness.Pause(ctx, warmUp+rand.N(warmUp)); err != nil {

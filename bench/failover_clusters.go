@@ -33,6 +33,7 @@ func startCoorddSites(ctx context.Context, b *testbed) (*siteCluster, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	listen, err := b.addresses(len(t.members))
 	if err != nil {
 		return nil, err
@@ -100,6 +101,7 @@ func connectCoordd(b *testbed, addrs []string) (lockFunc, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	b.onClose(func() { _ = closeWithin(c.Close) })
 
 	return func(ctx context.Context, name string) (func(), error) {
@@ -119,6 +121,7 @@ func startEtcdSites(_ context.Context, b *testbed) (*siteCluster, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	addrs, peers := addrs[:3], addrs[3:]
 
 	advertised := make([]string, len(peers))
@@ -149,6 +152,7 @@ func connectEtcd(ctx context.Context, b *testbed, addr string) (lockFunc, error)
 	if err != nil {
 		return nil, err
 	}
+
 	b.onClose(func() { c.Close() })
 
 	lease, err := c.Grant(ctx, int64(trialTimeout.Seconds()))

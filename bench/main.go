@@ -38,6 +38,7 @@ func main() {
 	if len(os.Args) == 3 && os.Args[1] == echoCommand {
 		log.Fatal(harness.ServeEcho(os.Args[2]))
 	}
+
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	context.AfterFunc(ctx, stop) // a second signal exits immediately
@@ -64,7 +65,9 @@ func parse(args []string) (s settings, err error) {
 	f.StringVar(&s.redis, "redis", "redis-server", "Redis program")
 	_ = f.Parse(args) // exits on error
 	if *quick {
-		s.Time, s.MemoryTime, s.Rounds = 300*time.Millisecond, time.Second, 1
+		s.Time = 300 * time.Millisecond
+		s.MemoryTime = time.Second
+		s.Rounds = 1
 		_ = f.Parse(args) // explicit flags take precedence
 	}
 	if f.NArg() > 0 {
@@ -73,16 +76,20 @@ func parse(args []string) (s settings, err error) {
 	if s.Rounds < 1 || min(s.Time, s.MemoryTime) < 50*time.Millisecond {
 		return s, errors.New("-rounds must be at least 1, and -time and -memory-time at least 50ms")
 	}
+
 	pattern, err := regexp.Compile(*only)
 	if err != nil {
 		return s, fmt.Errorf("-only: %w", err)
 	}
+
 	var names []string
 	for _, r := range allRows() {
-		if names = append(names, r.Name); pattern.MatchString(r.Name) {
+		names = append(names, r.Name)
+		if pattern.MatchString(r.Name) {
 			s.rows = append(s.rows, r)
 		}
 	}
+
 	for _, r := range failoverRows {
 		names = append(names, r.name)
 		if pattern.MatchString(r.name) {
@@ -131,11 +138,13 @@ func runLoads(ctx context.Context, s settings) error {
 	if m := r.row(memoryRow); m != nil {
 		runGroup(ctx, s, 1, []*row{m})
 	}
+
 	r.evaluate()
 	fmt.Print(r.markdown())
 	if err := r.save(s.out); err != nil {
 		return err
 	}
+
 	fmt.Fprintf(os.Stderr, "wrote results.md, results.json and chart.svg to %s after %v\n",
 		s.out, time.Since(r.At).Round(time.Second))
 	if slices.ContainsFunc(s.rows, func(r *row) bool { return len(r.Failed) > 0 }) {
@@ -149,12 +158,14 @@ func runGroup(ctx context.Context, s settings, round int, rows []*row) {
 	if ctx.Err() != nil {
 		return
 	}
+
 	debug.FreeOSMemory() // or the heap of the previous servers would be returned during a measurement
 	b := &testbed{settings: s}
 	defer b.close()
 	startErr := b.start(ctx, rows[0].system.servers)
 	for _, r := range rows {
-		res, err := result{}, startErr
+		res := result{}
+		err := startErr
 		if err == nil {
 			res, err = b.measure(ctx, r)
 		}
@@ -179,6 +190,7 @@ func (b *testbed) measure(ctx context.Context, r *row) (res result, err error) {
 	if err != nil {
 		return res, err
 	}
+
 	load, err := harness.StartLoad(r.Workers, t)
 	if err != nil {
 		return res, errors.Join(err, b.exited())
@@ -187,7 +199,11 @@ func (b *testbed) measure(ctx context.Context, r *row) (res result, err error) {
 	if err := harness.Pause(ctx, min(b.Time/3, time.Second)); err != nil {
 		return res, err
 	}
-	allocated, busy, own, began := allocations(), harness.Busy(), b.cpu(), time.Now()
+
+	allocated := allocations()
+	busy := harness.Busy()
+	own := b.cpu()
+	began := time.Now()
 	load.Begin()
 	switch {
 	case r.Name == memoryRow:
@@ -202,10 +218,12 @@ func (b *testbed) measure(ctx context.Context, r *row) (res result, err error) {
 	if err != nil {
 		return res, err
 	}
+
 	sample, err := load.End()
 	if err != nil {
 		return res, err
 	}
+
 	took := time.Since(began).Seconds()
 	percent := func(cpu time.Duration) float64 { return max(0, 100*cpu.Seconds()/took/float64(runtime.NumCPU())) }
 	busy, own = harness.Busy()-busy, b.cpu()-own
@@ -235,6 +253,7 @@ func sampleMemory(ctx context.Context, pid int, d time.Duration) (samples []floa
 		}
 		return kib * 1024 / 1e6, nil
 	}
+
 	for i := 1; i <= memorySamples; i++ {
 		if err := harness.Pause(ctx, d/memorySamples); err != nil {
 			return nil, 0, err
@@ -243,11 +262,13 @@ func sampleMemory(ctx context.Context, pid int, d time.Duration) (samples []floa
 		if err != nil {
 			return nil, 0, err
 		}
-		if samples = append(samples, rss); i%10 == 0 {
+		samples = append(samples, rss)
+		if i%10 == 0 {
 			fmt.Fprintf(os.Stderr, "%s: %.0f MB after %v of %v\n",
 				memoryRow, rss, (d * time.Duration(i) / memorySamples).Round(time.Millisecond), d)
 		}
 	}
+
 	peak, err = read("VmHWM")
 	return samples, max(peak, slices.Max(samples)), err
 }

@@ -41,6 +41,7 @@ func (b *testbed) startEtcd(ctx context.Context, s servers) error {
 	if err != nil {
 		return err
 	}
+
 	addrs, peers := addrs[:3], addrs[3:]
 
 	findLeader, err := b.launchEtcd(addrs, peers, peers, "--unsafe-no-fsync="+strconv.FormatBool(!s.disk))
@@ -76,6 +77,7 @@ func (b *testbed) launchEtcd(
 	if err != nil {
 		return nil, err
 	}
+
 	b.onClose(func() { c.Close() })
 
 	return func(ctx context.Context) (int, error) { return etcdLeader(ctx, c, addrs) }, nil
@@ -116,6 +118,7 @@ func openEtcd(r *row, addr string) (*harness.Target, error) {
 		}
 		clients, t.Closers = append(clients, c), append(t.Closers, c.Close) // also ends the sessions
 	}
+
 	t.Worker = func(ctx context.Context, i int) (harness.Worker, error) {
 		c := clients[i%len(clients)]
 		lease, err := c.Grant(ctx, 3600) // must not expire during a later row
@@ -162,17 +165,20 @@ func (b *testbed) startRedis(ctx context.Context, _ servers) error {
 	if err != nil {
 		return err
 	}
+
 	host, port, _ := net.SplitHostPort(addrs[0])
 	if err := b.launch("redis", b.redis, "--bind", host, "--port", port, "--dir", b.dir,
 		"--save", "", "--appendonly", "no"); err != nil {
 		return err
 	}
+
 	b.open = func(r *row) (*harness.Target, error) {
 		c := redis.NewClient(&redis.Options{Addr: addrs[0], PoolSize: r.Workers})
 		return &harness.Target{Closers: []func() error{c.Close}, Worker: func(
 			_ context.Context, i int,
 		) (harness.Worker, error) {
-			keys, owner := []string{r.key(i)}, rand.Text()
+			keys := []string{r.key(i)}
+			owner := rand.Text()
 			return harness.Timed(func(ctx context.Context) error {
 				ok, err := c.SetNX(ctx, keys[0], owner, client.DefaultTTL).Result()
 				return expect(ok, err)
@@ -211,10 +217,12 @@ func (b *testbed) startEcho(ctx context.Context, s servers) error {
 	if err != nil {
 		return err
 	}
+
 	self, err := os.Executable()
 	if err != nil {
 		return err
 	}
+
 	addr := addrs[0]
 	if err := b.launch("echo", self, echoCommand, addr); err != nil {
 		return err
@@ -224,6 +232,7 @@ func (b *testbed) startEcho(ctx context.Context, s servers) error {
 			return err
 		}
 	}
+
 	b.open = func(*row) (*harness.Target, error) { return harness.OpenEcho(addr) }
 	return b.awaitListener(ctx, addrs[0])
 }

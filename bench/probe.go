@@ -80,6 +80,7 @@ func (p *probe) measure(ctx context.Context, event func() error) (time.Duration,
 	if err := p.awaitGrant(ctx); err != nil {
 		return 0, err
 	}
+
 	p.takeLongest()
 
 	if err := event(); err != nil {

@@ -61,7 +61,8 @@ func (r *report) evaluate() {
 		}
 		switch v.Median = harness.Median(v.Rounds); {
 		case g.op == "":
-			v.Required, v.Result = "", ""
+			v.Required = ""
+			v.Result = ""
 		case len(v.Rounds) == 0:
 			v.Result = "not measured"
 		case g.op == "≤" && v.Median <= g.limit, g.op == "≥" && v.Median >= g.limit:
@@ -92,10 +93,12 @@ func (r *report) markdown() string {
 		}
 		fmt.Fprintf(&b, "| %s | %s | %s | %s |\n", v.Description, v.Required, measured, v.Result)
 	}
+
 	b.WriteString(
 		"\n| Row | System | Kind | p50 µs | p99 µs | pairs/s | CPU % | other CPU % |\n" +
 			"|---|---|---|--:|--:|--:|--:|--:|\n",
 	)
+
 	for _, row := range r.Rows {
 		cells := "no result | | | |"
 		if len(row.Rounds) > 0 {

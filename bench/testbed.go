@@ -93,16 +93,19 @@ func (b *testbed) launch(name, program string, args ...string) error {
 	}
 	defer log.Close()
 	cmd := exec.Command(program, args...)
-	cmd.Stdout, cmd.Stderr = log, log
+	cmd.Stdout = log
+	cmd.Stderr = log
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { // these would configure the server
 		return strings.HasPrefix(v, "COORDD_") || strings.HasPrefix(v, "ETCD_")
 	})
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	p, err := harness.StartProcess(cmd)
 	if err != nil {
 		return err
 	}
+
 	b.processes[name] = p
 	b.onClose(func() { _ = p.Wait(0) })
 	return nil
@@ -169,6 +172,7 @@ func (b *testbed) awaitLeader(ctx context.Context, find func(context.Context) (i
 		}
 		return err
 	}
+
 	err = b.await(ctx, func(ctx context.Context) (err error) {
 		leader, err = find(ctx)
 		return err

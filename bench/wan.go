@@ -33,6 +33,7 @@ func (b *testbed) proxy(addr string, route func(net.Conn) link) (string, error) 
 	if err != nil {
 		return "", err
 	}
+
 	b.onClose(func() { l.Close() }) // the connections end with the server
 	relay := func(in net.Conn) {
 		defer in.Close()
@@ -47,6 +48,7 @@ func (b *testbed) proxy(addr string, route func(net.Conn) link) (string, error) 
 			forward(out, in, deliver)
 		}
 	}
+
 	go func() {
 		for {
 			in, err := l.Accept()
@@ -66,6 +68,7 @@ func forward(dst io.WriteCloser, src io.Reader, deliver link) {
 		data []byte
 		sent time.Time
 	}
+
 	queue := make(chan chunk, 1024)
 	go func() {
 		defer close(queue)
@@ -77,6 +80,7 @@ func forward(dst io.WriteCloser, src io.Reader, deliver link) {
 			queue <- chunk{bytes.Clone(buf[:n]), time.Now()}
 		}
 	}()
+
 	for c := range queue {
 		deliver(c.sent)
 		_, _ = dst.Write(c.data) // if dst has failed, the opposite direction closes src
@@ -108,7 +112,8 @@ func dialer(conn net.Conn, pids ...int) int {
 // remoteSocket returns the name that the other end of a loopback connection has in /proc/PID/fd.
 func remoteSocket(conn net.Conn) (name string, ok bool) {
 	port := func(a net.Addr) string { return fmt.Sprintf(":%04X", a.(*net.TCPAddr).Port) }
-	from, to := port(conn.RemoteAddr()), port(conn.LocalAddr())
+	from := port(conn.RemoteAddr())
+	to := port(conn.LocalAddr())
 
 	table, _ := os.ReadFile("/proc/net/tcp")
 	for line := range strings.Lines(string(table)) {

@@ -27,6 +27,7 @@ func openClients(r *row, connect func() (*client.Client, error)) (*harness.Targe
 		clients = append(clients, c)
 		t.Closers = append(t.Closers, func() error { return closeWithin(c.Close) })
 	}
+
 	t.Worker = func(_ context.Context, i int) (harness.Worker, error) {
 		switch c := clients[i%len(clients)]; r.system.workload {
 		case keep:
@@ -75,7 +76,8 @@ func keepWorker(c *client.Client, name string) harness.Worker {
 
 // publishWorker publishes 100-byte messages to a topic that all workers share.
 func publishWorker(c *client.Client) harness.Worker {
-	publisher, payload := c.Publisher("bench"), make([]byte, 100)
+	publisher := c.Publisher("bench")
+	payload := make([]byte, 100)
 	return func(ctx context.Context) (time.Duration, error) {
 		began := time.Now()
 		_, err := publisher.Publish(ctx, payload)

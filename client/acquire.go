@@ -62,7 +62,8 @@ func (c *Client) TryAcquire(ctx context.Context, name string, opts ...LeaseOptio
 // acquireForWork acquires a lease that the caller releases with releaseAfterWork.
 func (c *Client) acquireForWork(ctx context.Context, name string, opts []LeaseOption) (*Lease, error) {
 	return c.Acquire(ctx, name, append(slices.Clip(opts), func(o *leaseOptions) {
-		o.manualRelease, o.forWork = true, true
+		o.manualRelease = true
+		o.forWork = true
 	})...)
 }
 
@@ -77,6 +78,7 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 	if l := c.acquireDirect(ctx, name, &o); l != nil {
 		return l, nil
 	}
+
 	for failures := 0; ; {
 		c.pause(ctx, backoff(failures, requestTimeout(o.ttl)))
 		req := o.newRequest(name)
@@ -183,6 +185,7 @@ func (a *attempt) run() error {
 			a.release()
 		}
 	}()
+
 	for tries, refusals := 0, 0; !a.stopped(); {
 		maxDelay := requestTimeout(a.lease.req.TTL)
 		s, _, err := a.lease.sessions.current()
@@ -225,7 +228,8 @@ func (a *attempt) run() error {
 
 // request sends the request once, and waits for the response.
 func (a *attempt) request(s leases.Session) error {
-	l, info := a.lease, s.Info()
+	l := a.lease
+	info := s.Info()
 	if ttl := info.DefaultTTL(l.sessions.domain); !a.ttlSet && ttl < l.req.TTL {
 		a.lowerTTL = ttl // an attempt never changes its TTL
 		return errAttemptFailed
@@ -237,10 +241,12 @@ func (a *attempt) request(s leases.Session) error {
 
 // send sends the request and posts the response to the lease's inbox.
 func (a *attempt) send(s leases.Session) {
-	l, req := a.lease, a.lease.req
+	l := a.lease
+	req := a.lease.req
 	if a.queue {
 		req.Wait = serverWait(a.ctx)
 	}
+
 	a.sends++
 	a.unresolved++
 	n := a.sends
@@ -249,7 +255,9 @@ func (a *attempt) send(s leases.Session) {
 	if s, ok := s.(asyncSession); ok && s.StartAcquire(req, responded) {
 		return
 	}
-	ctx, sent := a.blockingContext(), req // a copy, so that only this path moves it to the heap
+
+	ctx := a.blockingContext()
+	sent := req // a copy, so that only this path moves it to the heap
 	l.client.spawn(func() { responded(s.Acquire(ctx, sent)) })
 }
 
@@ -285,13 +293,18 @@ func timeLeft(ctx context.Context) time.Duration {
 
 // await waits for the response to the latest request, or for a grant in response to any request.
 func (a *attempt) await(s leases.Session) error {
-	l, c, sessions, timeout := a.lease, a.lease.client, a.lease.sessions, requestTimeout(a.lease.req.TTL)
+	l := a.lease
+	c := a.lease.client
+	sessions := a.lease.sessions
+	timeout := requestTimeout(a.lease.req.TTL)
 	in := l.takeInbox()
 	if r, responded := a.collect(in.responses); responded { // an embedded delegate responds at once
 		return a.handleResponse(s, r, true)
 	}
+
 	// Request timeouts use Go's clock, which is cheaper to read than c.clock.
-	start, queued := time.Now(), false
+	start := time.Now()
+	queued := false
 	inTime := func() bool { return queued || time.Since(start) <= timeout }
 	limit := sessions.adjustTimeout(timeout)
 	until := a.sent.Add(limit)
@@ -330,7 +343,8 @@ func (a *attempt) collect(all []response) (chosen response, ok bool) {
 			a.unresolved--
 		}
 		if r.err == nil || r.seq == a.sends && !ok {
-			chosen, ok = r, true
+			chosen = r
+			ok = true
 		}
 	}
 	return chosen, ok
@@ -393,6 +407,7 @@ func (a *attempt) setPosition(position int, blocked error) {
 	if position != a.position && a.onQueued != nil {
 		a.onQueued(position)
 	}
+
 	a.position = position
 }
 
@@ -400,7 +415,9 @@ func (a *attempt) setPosition(position int, blocked error) {
 func (a *attempt) granted(g leases.Grant) error {
 	l := a.lease
 	l.step(func(h *holder.Holder, now clock.Instant) holder.Action {
-		l.unresolved, l.acquiredAt, l.proof = a.unresolved > 0, g.AcquiredAt, g.Proof
+		l.unresolved = a.unresolved > 0
+		l.acquiredAt = g.AcquiredAt
+		l.proof = g.Proof
 		v := h.Granted(g, now)
 		l.client.registerGrant(l, h.Ref())
 		switch v {
@@ -411,6 +428,7 @@ func (a *attempt) granted(g leases.Grant) error {
 		}
 		return v
 	})
+
 	for {
 		switch stage, reason := l.stage(); stage {
 		case holder.Held:
@@ -430,6 +448,7 @@ func (a *attempt) failure() error {
 	if errors.Is(cause, leases.ErrClosed) {
 		return cause
 	}
+
 	var grace *leases.GraceError
 	switch {
 	case a.lastErr == nil:

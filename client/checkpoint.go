@@ -97,14 +97,17 @@ func (c *Client) checkpoint(key checkpoints.Key, token tokens.Token, opts []Chec
 	for _, opt := range opts {
 		opt(&o)
 	}
+
 	key.Name = o.key
 	if err := checkpoints.ValidateKey(key); err != nil {
 		return nil, err
 	}
+
 	b, err := c.Checkpoints()
 	if err != nil {
 		return nil, err
 	}
+
 	k := &Checkpoint{client: c, backend: b, key: key, token: token, options: o}
 	rand.Read(k.writer[:])
 	return k, nil
@@ -147,10 +150,12 @@ func (c *Checkpoint) Read(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	n := c.view.N // sequence numbers are per token
 	if w := found.View.Winner; w == nil || w.Value.Token == c.token || !found.Complete {
 		n = max(n, found.View.N)
 	}
+
 	c.view, c.complete, c.ordered = found.View, found.Complete, found.Orders(c.token)
 	c.view.N = n
 	c.noteArbiter(found.Missing)
@@ -185,7 +190,8 @@ func (c *Checkpoint) WithoutArbiter() bool {
 // noteArbiter updates noArbiter from a response. The caller must hold mu.
 func (c *Checkpoint) noteArbiter(missing []string) {
 	before := c.noArbiter
-	if c.noArbiter = slices.Contains(missing, peers.Arbiter); c.noArbiter && !before {
+	c.noArbiter = slices.Contains(missing, peers.Arbiter)
+	if c.noArbiter && !before {
 		c.client.log.Warn("the arbiter does not respond, so a loss of saved state would go undetected",
 			"lease", c.key.Lease, "key", c.key.Name)
 	}
@@ -193,7 +199,8 @@ func (c *Checkpoint) noteArbiter(missing []string) {
 
 // decodeWinner updates data and positions from the winning version. The caller must hold mu.
 func (c *Checkpoint) decodeWinner() (err error) {
-	c.data, c.positions = nil, nil
+	c.data = nil
+	c.positions = nil
 	if w := c.view.Winner; w != nil && !w.Value.Deleted {
 		c.data, c.positions, err = SplitValue(w.Value.Data)
 	}
@@ -240,6 +247,7 @@ func (c *Checkpoint) Take(ctx context.Context, version vclock.Dot) error {
 	if i < 0 {
 		return &leases.InvalidError{Field: "version", Value: version.String(), Want: "one of the checkpoint's siblings"}
 	}
+
 	taken := c.view.Others[i].Value
 	saved, err := c.save(ctx, checkpoints.Value{Deleted: taken.Deleted, Data: taken.Data},
 		c.view.Context.Union(vclock.Dots(version)))
@@ -262,6 +270,7 @@ func (c *Checkpoint) awaitOrder(ctx context.Context) error {
 	if c.ordered || c.options.soleWriter || c.options.confirm == peers.Local {
 		return nil
 	}
+
 	op := fmt.Sprintf("find the latest write to checkpoint %q of lease %q", c.key.Name, c.key.Lease)
 	n, err := withRetry(ctx, c.client, op, func(try context.Context) (uint64, error) {
 		f, err := c.backend.Get(try, c.key, checkpoints.ReadRequest{Complete: true})
@@ -271,7 +280,8 @@ func (c *Checkpoint) awaitOrder(ctx context.Context) error {
 		return f.View.N, err
 	})
 	if err == nil {
-		c.view.N, c.ordered = max(c.view.N, n), true
+		c.view.N = max(c.view.N, n)
+		c.ordered = true
 	}
 	return err
 }
@@ -282,8 +292,11 @@ func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 	if err := c.awaitOrder(ctx); err != nil {
 		return false, err
 	}
+
 	c.view.N++
-	value.Token, value.Writer, value.N = c.token, c.writer, c.view.N
+	value.Token = c.token
+	value.Writer = c.writer
+	value.N = c.view.N
 	p := checkpoints.Put{
 		Key: c.key, Token: c.token, Proof: c.proof, Writer: c.writer, N: value.N, Delete: value.Deleted,
 		Data: value.Data, Context: seen,
@@ -291,10 +304,12 @@ func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 	if c.view.Winner != nil {
 		p.Read = c.view.Winner.Value.Token
 	}
+
 	receipt, err := withRetry(ctx, c.client, fmt.Sprintf("put checkpoint %q of lease %q", c.key.Name, c.key.Lease),
 		func(try context.Context) (peers.Receipt, error) {
 			return c.backend.Put(try, p, c.options.confirm)
 		})
+
 	var stored *peers.UnconfirmedError
 	if errors.As(err, &stored) {
 		receipt = stored.Receipt
@@ -302,15 +317,19 @@ func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 	if receipt.Dot.IsZero() {
 		return false, err
 	}
+
 	oneSite := receipt.Confirmed == peers.OneSite
 	if oneSite && !c.oneSite {
 		c.client.log.Warn("checkpoint is saved at one site only", "lease", c.key.Lease, "key", c.key.Name,
 			"missing", receipt.Missing)
 	}
-	c.view.Context, c.oneSite = receipt.Context, oneSite
+
+	c.view.Context = receipt.Context
+	c.oneSite = oneSite
 	if err == nil {
 		c.noteArbiter(receipt.Missing)
 	}
+
 	c.view.Winner = &checkpoints.Version{Dot: receipt.Dot, Value: value}
 	return true, cmp.Or(err, c.decodeWinner())
 }

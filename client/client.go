@@ -106,6 +106,7 @@ func Dial(addrs []string, opts ...Option) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	c := newClient(conn, o)
 	c.conn = conn
 	if slices.Equal(addrs, []string{DefaultAddr}) {
@@ -133,6 +134,7 @@ func newClient(b leases.Backend, o options) *Client {
 		domains: map[string]*sessionKeeper{},
 		closed:  make(chan struct{}),
 	}
+
 	c.ctx, c.stop = context.WithCancelCause(context.Background())
 	c.callsCtx, c.cancelCalls = context.WithCancelCause(c.ctx)
 	c.sessions = newSessionKeeper(c, "")
@@ -240,6 +242,7 @@ func (c *Client) sessionsFor(domain string) *sessionKeeper {
 	if domain == "" {
 		return c.sessions
 	}
+
 	k := c.domains[domain]
 	if k == nil {
 		// A delegate ends its sessions when it releases an idle domain.
@@ -265,11 +268,15 @@ func (c *Client) settle(l *Lease, outcome error) {
 	if c.granted[l.ref] == l {
 		delete(c.granted, l.ref)
 	}
-	if c.ttls[l.req.TTL]--; c.ttls[l.req.TTL] == 0 {
+
+	c.ttls[l.req.TTL]--
+	if c.ttls[l.req.TTL] == 0 {
 		delete(c.ttls, l.req.TTL)
 	}
+
 	l.sessions.leases--
-	l.settled, l.outcome = true, outcome
+	l.settled = true
+	l.outcome = outcome
 	if l.settledWait != nil {
 		close(l.settledWait)
 	}
@@ -283,7 +290,10 @@ func (c *Client) handleEvent(e leases.Event) {
 		l := c.active[e.Attempt]
 		c.mu.Unlock()
 		if l != nil {
-			l.post(func(in *inbox) { in.position, in.blocked = e.Position, e.Err })
+			l.post(func(in *inbox) {
+				in.position = e.Position
+				in.blocked = e.Err
+			})
 		}
 	case leases.Ended:
 		if !errors.Is(e.Err, leases.ErrNotHeld) {

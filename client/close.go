@@ -51,11 +51,13 @@ func (c *Client) Close(ctx context.Context) error {
 			fmt.Errorf("%w after %v", context.DeadlineExceeded, closeTimeout))
 		defer cancel()
 	}
+
 	c.cancelCalls(errClosed)
 	for _, k := range domains {
 		k.closeDirect(false)
 		k.direct.trackAll()
 	}
+
 	all := c.activeLeases() // register rejects new leases from now on
 	for _, l := range all {
 		l.notifyClosing()
@@ -63,6 +65,7 @@ func (c *Client) Close(ctx context.Context) error {
 			_ = l.Release(c.callsCtx) // continues in the background, because callsCtx has ended
 		}
 	}
+
 	c.closeErr = drain(ctx, all)
 	if slices.ContainsFunc(all, (*Lease).inUse) {
 		go func() {
@@ -72,6 +75,7 @@ func (c *Client) Close(ctx context.Context) error {
 	} else {
 		c.shutdown()
 	}
+
 	c.flushLog(ctx)
 	return c.closeErr
 }
@@ -106,7 +110,8 @@ func drain(ctx context.Context, all []*Lease) error {
 		select {
 		case <-l.whenSettled():
 		case <-ctx.Done():
-			if count++; count == 1 {
+			count++
+			if count == 1 {
 				unsettled = l.unsettledError()
 			} else if count <= maxListedLeases {
 				unsettled = fmt.Errorf("%w; %w", unsettled, l.unsettledError())
@@ -127,6 +132,7 @@ func (l *Lease) unsettledError() error {
 	if l.inUse() {
 		return fmt.Errorf("lease %q (token %v) is held until its work stops", l.Name(), l.Token())
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	reason := "no response to its release"
@@ -145,6 +151,7 @@ func (c *Client) shutdown() {
 	for _, l := range c.activeLeases() {
 		l.step(func(h *holder.Holder, _ clock.Instant) holder.Action { return h.Abandon(errClosed) })
 	}
+
 	c.mu.Lock()
 	c.stopped = true
 	c.mu.Unlock()

@@ -26,20 +26,24 @@ func DialConfig(file string, opts ...Option) (*Client, error) {
 	if err != nil {
 		return nil, errs.Errorf(leases.ErrInvalid, "%v", err)
 	}
+
 	tls, err := s.tls()
 	if err != nil {
 		return nil, errs.Errorf(leases.ErrInvalid, "%v", err)
 	}
+
 	var cluster leases.ID
 	if id := s["cluster-id"]; id != "" {
 		if cluster, err = leases.ParseID(id); err != nil || cluster.IsZero() {
 			return nil, leases.Invalidf("cluster-id", id, "32 hexadecimal digits that are not all zero")
 		}
 	}
+
 	addrs := strings.Split(cmp.Or(s["addr"], DefaultAddr), ",")
 	for i := range addrs {
 		addrs[i] = strings.TrimSpace(addrs[i])
 	}
+
 	loaded := []Option{WithTLS(tls), WithClusterID(cluster), WithOwner(processOwner(s["site"]))}
 	return Dial(addrs, append(loaded, opts...)...)
 }
@@ -55,10 +59,12 @@ func loadSettings(file string) (settings, error) {
 	if file == "" {
 		return s, nil
 	}
+
 	f, err := configfile.Read(file)
 	if err != nil {
 		return nil, err
 	}
+
 	inEnv := func(key string) bool { return os.Getenv(configfile.EnvName(key)) != "" }
 	return s, f.Each(func(key, value *yaml.Node) error {
 		text, err := f.ClientValue(key.Value, value)

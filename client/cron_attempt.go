@@ -102,6 +102,7 @@ func (w *cronWorker) execute(ctx context.Context, l *Lease, run CronRun) schedul
 	if timeLeft(ctx) <= 0 {
 		<-ctx.Done()
 	}
+
 	leaseErr := l.Err()
 
 	// Close ends the function's calls before it ends ctx.

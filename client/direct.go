@@ -52,14 +52,19 @@ func (c *Client) acquireDirect(ctx context.Context, name string, o *leaseOptions
 	if ok && !o.ttlSet {
 		o.ttl = time.Duration(found.(*sessionKeeper).direct.defaultTTL.Load())
 	}
+
 	interval := o.renewInterval()
 	if !ok || interval < 2*trackDelay || ctx.Err() != nil || c.callsCtx.Err() != nil {
 		return nil
 	}
+
 	l := new(Lease)
 	l.client, l.sessions, l.values = c, found.(*sessionKeeper), ctx
 	l.forWork, l.renewInterval, l.holder = o.forWork, interval, holder.New(name, o.ttl, rules.Set{})
-	l.req.Name, l.req.TTL, l.req.Owner, l.req.Attributes = name, o.ttl, o.owner, o.attributes
+	l.req.Name = name
+	l.req.TTL = o.ttl
+	l.req.Owner = o.owner
+	l.req.Attributes = o.attributes
 	// An attempt ID is public and need only be unique, so it does not need the slower crypto/rand.
 	binary.LittleEndian.PutUint64(l.req.Attempt[:8], rand.Uint64())
 	binary.LittleEndian.PutUint64(l.req.Attempt[8:], rand.Uint64())
@@ -72,11 +77,13 @@ func (c *Client) acquireDirect(ctx context.Context, name string, o *leaseOptions
 	if s == nil {
 		return nil
 	}
+
 	token, at := s.AcquireNow(&l.req)
 	if token == 0 {
 		l.sessions.direct.remove(l)
 		return nil
 	}
+
 	l.direct = s
 	l.holder.Attempted(at)
 	l.holder.Granted(leases.Grant{Token: token}, at)
@@ -100,7 +107,8 @@ func (l *Lease) releaseDirect(successor leases.ID) bool {
 func (l *Lease) track() {
 	c := l.client
 	l.initTracking(new(tracking))
-	l.proof, l.direct = l.direct.Prove(l.holder.Ref()), nil
+	l.proof = l.direct.Prove(l.holder.Ref())
+	l.direct = nil
 	c.mu.Lock()
 	c.activate(l)
 	c.mu.Unlock()
@@ -113,7 +121,8 @@ func (l *Lease) track() {
 // setDirect enables the direct path if s supports it. The client must use the delegate's clock,
 // because one reading starts both of their deadlines.
 func (k *sessionKeeper) setDirect(s leases.Session) {
-	c, p := k.client, &k.direct
+	c := k.client
+	p := &k.direct
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	d, ok := s.(directSession)
@@ -136,10 +145,13 @@ func (k *sessionKeeper) closeDirect(onlyEmpty bool) bool {
 	if onlyEmpty && len(p.untracked) > 0 {
 		return false
 	}
-	p.session, p.closed = nil, true
+
+	p.session = nil
+	p.closed = true
 	if p.timer != nil {
 		p.timer.Stop()
 	}
+
 	k.client.direct.CompareAndDelete(k.domain, k)
 	return true
 }

@@ -102,6 +102,7 @@ func (k *sessionKeeper) split(
 			}
 		}
 	}
+
 	var parts [][]*Lease
 	for _, group := range groups {
 		parts = slices.AppendSeq(parts, slices.Chunk(group, maxBatch))
@@ -120,13 +121,16 @@ func (f *fallbackCalls) groupByShard(all []*Lease) [][]*Lease {
 
 // extend is callOn for a renewal or reclaim. ttl is the shortest in the request.
 func (k *sessionKeeper) extend(ctx context.Context, s leases.Session, ttl time.Duration, r request) error {
-	f, d := k.callsOf(s), requestTimeout(ttl)
+	f := k.callsOf(s)
+	d := requestTimeout(ttl)
 	if f == nil {
 		return k.callOn(ctx, s, d, r)
 	}
+
 	f.slots <- struct{}{} // each holder has a timeout
 	defer func() { <-f.slots }()
-	start, timeout := time.Now(), k.adjustTimeout(d)
+	start := time.Now()
+	timeout := k.adjustTimeout(d)
 	limited, cancel := context.WithTimeoutCause(ctx, max(maxArbiterWait(ttl), timeout), errTimeout)
 	defer cancel()
 	limited, silent := context.WithCancelCause(limited)
@@ -137,6 +141,7 @@ func (k *sessionKeeper) extend(ctx context.Context, s leases.Session, ttl time.D
 			silent(errTimeout)
 		})
 	}).Stop()
+
 	err := r(limited, s)
 	switch took := time.Since(start); {
 	case err == nil || limited.Err() == nil:

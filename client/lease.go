@@ -87,7 +87,8 @@ func newLease(values context.Context, c *Client, req leases.AcquireRequest) *Lea
 }
 
 func (l *Lease) initTracking(t *tracking) {
-	t.wake, t.inbox.responses = make(chan struct{}, 1), t.buffer[:0]
+	t.wake = make(chan struct{}, 1)
+	t.inbox.responses = t.buffer[:0]
 	t.expiry.lease, t.timeout.lease, t.renewal.lease = l, l, l
 	l.tracking = t
 }
@@ -198,6 +199,7 @@ func (l *Lease) step(event func(*holder.Holder, clock.Instant) holder.Action) ho
 	if v != holder.Ignore && l.direct != nil {
 		l.track()
 	}
+
 	switch v {
 	case holder.Extend:
 		l.arm()
@@ -261,7 +263,8 @@ func (l *Lease) settle() {
 func (l *Lease) attempted() (sent clock.Instant) {
 	l.step(func(h *holder.Holder, now clock.Instant) holder.Action {
 		sent = now
-		l.inbox.position, l.inbox.timedOut = 0, false // these refer to an earlier request
+		l.inbox.position = 0
+		l.inbox.timedOut = false // these refer to an earlier request
 		return h.Attempted(now)
 	})
 	return sent

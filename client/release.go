@@ -50,12 +50,14 @@ func (l *Lease) releaseAndWait(ctx context.Context, to leases.ID) (transferred b
 	if send {
 		r.run(ctx)
 	}
+
 	settled := l.whenSettled()
 	select {
 	case <-settled:
 		return l.transferred, l.outcome
 	default:
 	}
+
 	select {
 	case <-settled:
 		return l.transferred, l.outcome
@@ -90,12 +92,14 @@ func (r *releaseCall) begin() (send bool, err error) {
 	if l.releasing {
 		return false, nil
 	}
+
 	before := l.holder.Stage()
 	r.ref, r.began = l.holder.Ref(), l.client.clock.Now()
 	l.releasing = l.holder.Release(r.began)
 	if l.direct != nil && l.releaseDirect(r.successor) {
 		return false, nil
 	}
+
 	r.unresolved = l.unresolved
 	if before != holder.Ended {
 		l.finish()
@@ -110,6 +114,7 @@ func (r *releaseCall) begin() (send bool, err error) {
 		}
 		return false, err
 	}
+
 	l.inbox = inbox{responses: l.buffer[:0]} // the attempt has finished with it
 	return true, nil
 }
@@ -117,7 +122,8 @@ func (r *releaseCall) begin() (send bool, err error) {
 // run makes the first try in the calling goroutine, which is usually enough. It continues in the
 // background until the response is final or the lease must have expired.
 func (r *releaseCall) run(ctx context.Context) {
-	l, tries := r.lease, 0
+	l := r.lease
+	tries := 0
 	if ctx.Err() == nil {
 		if err := r.firstTry(ctx); isFinal(err) {
 			l.released(err)
@@ -126,6 +132,7 @@ func (r *releaseCall) run(ctx context.Context) {
 			tries++
 		}
 	}
+
 	retry := *r
 	l.client.finalizeAsync(l, retry.send, l.released, leases.AddDrift(l.req.TTL)-l.client.clock.Now().Sub(r.began),
 		tries)
@@ -133,7 +140,8 @@ func (r *releaseCall) run(ctx context.Context) {
 
 // firstTry is sessionKeeper.call for send. In the common case it needs no context or timer.
 func (r *releaseCall) firstTry(ctx context.Context) error {
-	l, timeout := r.lease, requestTimeout(r.lease.req.TTL)
+	l := r.lease
+	timeout := requestTimeout(r.lease.req.TTL)
 	s, _, _ := l.sessions.current()
 	async, ok := s.(asyncSession)
 	if !ok || r.unresolved || !r.successor.IsZero() || !async.StartRelease(r.ref, func(err error) {
@@ -144,6 +152,7 @@ func (r *releaseCall) firstTry(ctx context.Context) error {
 		*r = call
 		return err
 	}
+
 	var start time.Time
 	var limit time.Duration
 	for {
@@ -235,7 +244,8 @@ func (l *Lease) withBreakError(err error) error {
 func (l *Lease) withdraw(unresolved bool) (held bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	before, needsRelease := l.holder.Stage(), l.holder.NeedsRelease()
+	before := l.holder.Stage()
+	needsRelease := l.holder.NeedsRelease()
 	if !l.holder.Withdraw(errWithdrawn) {
 		return true
 	}
@@ -246,6 +256,7 @@ func (l *Lease) withdraw(unresolved bool) (held bool) {
 		l.client.settle(l, nil)
 		return false
 	}
+
 	l.client.finalize(l, func(ctx context.Context, s leases.Session) error {
 		return s.Withdraw(ctx, l.Name(), l.req.Attempt)
 	}, func(err error) { l.client.settle(l, err) })

@@ -106,11 +106,13 @@ func (r *renewer) onTimer() {
 func (r *renewer) popDue(now clock.Instant) map[*sessionKeeper][]*Lease {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	cutoff, batches := now, map[*sessionKeeper][]*Lease{}
+	cutoff := now
+	batches := map[*sessionKeeper][]*Lease{}
 	steps := r.steps()
 	if steps-r.lastSteps >= minStep {
 		cutoff = now.Add(leases.MaxTTL)
 	}
+
 	r.lastSteps = steps
 	for t := r.due.popDue(cutoff); t != nil; t = r.due.popDue(cutoff) {
 		if len(batches) == 0 {
@@ -118,6 +120,7 @@ func (r *renewer) popDue(now clock.Instant) map[*sessionKeeper][]*Lease {
 		}
 		batches[t.lease.sessions] = append(batches[t.lease.sessions], t.lease)
 	}
+
 	r.due.rearm()
 	return batches
 }
@@ -140,10 +143,12 @@ type renewBatch struct {
 // call sends a batch, applies the results and returns the leases that must be reclaimed.
 func (r *renewer) call(b renewBatch) []renewBatch {
 	c := r.client
-	minTTL, maxTTL := b.leases[0].req.TTL, b.leases[0].req.TTL
+	minTTL := b.leases[0].req.TTL
+	maxTTL := b.leases[0].req.TTL
 	for _, l := range b.leases {
 		minTTL, maxTTL = min(minTTL, l.req.TTL), max(maxTTL, l.req.TTL)
 	}
+
 	// After the longest TTL, every held lease in the batch has expired anyway.
 	ctx, cancel := withTimeout(c.ctx, maxTTL)
 	defer cancel()
@@ -151,12 +156,14 @@ func (r *renewer) call(b renewBatch) []renewBatch {
 	if s == nil {
 		return nil
 	}
+
 	sent := c.clock.Now()
 	var included []*Lease
 	var results []error
 	err := b.leases[0].sessions.extend(ctx, s, minTTL, func(ctx context.Context, s leases.Session) error {
 		sent = c.clock.Now() // after any wait, but before sending
-		if included = r.ready(b); len(included) == 0 {
+		included = r.ready(b)
+		if len(included) == 0 {
 			return nil
 		}
 		var err error
@@ -166,6 +173,7 @@ func (r *renewer) call(b renewBatch) []renewBatch {
 		}
 		return allTransient(results)
 	})
+
 	b.leases[0].sessions.setRenewInterval(s, c.clock.Now().Sub(sent))
 	if len(results) == 0 && err != nil {
 		r.renewFailed(sent, err, b.leases...)
@@ -177,7 +185,8 @@ func (r *renewer) call(b renewBatch) []renewBatch {
 // connect returns the session in which to send b as one request. Otherwise it reschedules the leases or starts
 // a renewal for each part of b, and returns nil.
 func (r *renewer) connect(ctx context.Context, b renewBatch, timeout time.Duration) leases.Session {
-	c, sessions := r.client, b.leases[0].sessions
+	c := r.client
+	sessions := b.leases[0].sessions
 	began := c.clock.Now()
 	s, _, err := sessions.current()
 	if s == nil {
@@ -186,10 +195,12 @@ func (r *renewer) connect(ctx context.Context, b renewBatch, timeout time.Durati
 			return nil
 		}
 	}
+
 	var parts [][]*Lease
 	if err == nil {
 		parts, err = sessions.split(ctx, s, timeout, b.leases)
 	}
+
 	switch {
 	case err != nil:
 		r.renewFailed(began, err, b.leases...)
@@ -222,9 +233,11 @@ func (r *renewer) merge(batch []*Lease) bool {
 // ready returns the leases that may be sent now, and reschedules the rest unless they have ended.
 func (r *renewer) ready(b renewBatch) (included []*Lease) {
 	for _, l := range b.leases {
-		event, want := (*holder.Holder).Renew, holder.Send
+		event := (*holder.Holder).Renew
+		want := holder.Send
 		if b.epoch != 0 {
-			event, want = reclaim(b.epoch), holder.SendReclaim
+			event = reclaim(b.epoch)
+			want = holder.SendReclaim
 		}
 		if l.step(event) == want {
 			included = append(included, l)
@@ -293,6 +306,7 @@ func (r *renewer) applyResults(
 			}
 		}
 	}
+
 	for epoch, all := range byEpoch {
 		b := renewBatch{epoch, all}
 		r.logTakeover(b)

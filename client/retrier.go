@@ -44,7 +44,8 @@ func (r *retrier) run(ctx context.Context, try func(limit time.Duration) (done b
 			return canceledError(ctx, r.op, r.lastErr)
 		}
 		r.received = false
-		start, late := c.clock.Now(), nearDeadline(ctx)
+		start := c.clock.Now()
+		late := nearDeadline(ctx)
 		limit := tryTimeout(n)
 		if r.slow && n > 0 {
 			limit = maxTryTimeout
@@ -115,7 +116,8 @@ func stream[T any](
 ) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	items, ended := make(chan T), make(chan error, 1)
+	items := make(chan T)
+	ended := make(chan error, 1)
 	if !t.client.spawn(func() {
 		ended <- call(ctx, func(x T) error {
 			select {
@@ -128,14 +130,18 @@ func stream[T any](
 	}) {
 		return errClosed
 	}
+
 	var timeout <-chan time.Time
 	if limit > 0 {
 		timeout = time.After(limit)
 	}
+
 	for {
 		select {
 		case x := <-items:
-			timeout, t.received, t.lastErr = nil, true, nil
+			timeout = nil
+			t.received = true
+			t.lastErr = nil
 			if !deliver(x) {
 				return errStopped
 			}

@@ -24,10 +24,12 @@ func (c *Client) RunScheduled(
 	if warning := s.ZoneWarning(started, false); warning != "" {
 		c.log.Warn("check the job's schedule", "lease", name, "err", warning)
 	}
+
 	key, job, err := c.DueKey(ctx, name, s, started)
 	if err != nil {
 		return run, false, err
 	}
+
 	for _, warning := range job.Warnings {
 		c.log.Warn("check the job's schedule", "lease", name, "err", warning)
 	}
@@ -70,7 +72,8 @@ func (c *Client) setSchedule(
 		return runs.Job{}, err
 	}
 	return withSlowRetry(ctx, c, "record the schedule", func(ctx context.Context) (runs.Job, error) {
-		req.Waited, req.Site = time.Since(started), c.owner.Site
+		req.Waited = time.Since(started)
+		req.Site = c.owner.Site
 		job, err := b.SetSchedule(ctx, req)
 		if err == nil {
 			err = check(job)

@@ -138,6 +138,7 @@ func (k *sessionKeeper) idle() bool {
 	if k.session == nil {
 		return k.opening == nil
 	}
+
 	select {
 	case <-k.session.Done():
 		return true
@@ -167,13 +168,15 @@ func (k *sessionKeeper) current() (leases.Session, <-chan struct{}, error) {
 			return s, nil, nil
 		}
 	}
+
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.session != nil {
 		return k.session, nil, nil
 	}
 	if k.opening == nil {
-		tried, failed := make(chan struct{}), k.failed
+		tried := make(chan struct{})
+		failed := k.failed
 		if !k.client.spawn(func() { k.open(tried, failed) }) {
 			return nil, nil, errClosed
 		}
@@ -185,7 +188,8 @@ func (k *sessionKeeper) current() (leases.Session, <-chan struct{}, error) {
 // open tries once to open a session. All waiters share the try, so it uses none of their contexts.
 func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 	defer close(tried)
-	timeout, start := k.client.shortestTimeout(), k.client.clock.Now()
+	timeout := k.client.shortestTimeout()
+	start := k.client.clock.Now()
 	sleep(k.client.ctx, k.client.clock, backoff(failed, min(timeout, maxFailoverBackoff)))
 	// Raise the timeout after each failure, in case the network is just slow.
 	limit := min(maxRequestTimeout, max(timeout, minOpenTimeout)<<min(failed, 4))
@@ -219,10 +223,15 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 		}
 		return
 	}
-	k.session, k.failed, k.outage, k.closed = s, 0, outage{}, false
+
+	k.session = s
+	k.failed = 0
+	k.outage = outage{}
+	k.closed = false
 	if k.replacing {
 		k.busyUntil = time.Now().Add(busyPeriod)
 	}
+
 	k.setDirect(s)
 	k.setRenewInterval(s, 0)
 	k.fallback.Store(newFallbackCalls(s))
@@ -343,6 +352,7 @@ func (k *sessionKeeper) recordFailure(s leases.Session, err error, inTime bool) 
 		k.transientErrors = 0
 		return false
 	}
+
 	k.transientErrors++
 	return k.transientErrors >= maxTransientErrors || errs.IsAny(err, leases.ErrNotLeader, leases.ErrNoQuorum)
 }
@@ -368,9 +378,14 @@ func (k *sessionKeeper) end(s leases.Session, reason error, timeouts int) {
 		k.mu.Unlock()
 		return
 	}
+
 	// The next open waits for Close, from which the backend learns which node to avoid.
 	closed := make(chan struct{})
-	k.session, k.opening, k.transientErrors, k.err, k.replacing = nil, closed, 0, reason, true
+	k.session = nil
+	k.opening = closed
+	k.transientErrors = 0
+	k.err = reason
+	k.replacing = true
 	k.timeouts += timeouts
 	k.mu.Unlock()
 	k.client.log.Debug("disconnected", "node", s.Info().Node, "err", reason)

@@ -58,7 +58,8 @@ func (q *timerQueue) arm() {
 	if len(q.entries) == 0 || q.armed && q.firesAt <= q.entries[0].at {
 		return
 	}
-	q.armed, q.firesAt = true, q.entries[0].at
+	q.armed = true
+	q.firesAt = q.entries[0].at
 	if q.maxWait > 0 {
 		q.firesAt = min(q.firesAt, q.clock.Now().Add(q.maxWait))
 	}

@@ -140,6 +140,7 @@ func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...Publish
 	if p.err != nil {
 		return Position{}, p.err
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.id.Count++
@@ -147,6 +148,7 @@ func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...Publish
 	if !p.last.IsZero() {
 		message.After = message.After.Union(vclock.Dots(p.last))
 	}
+
 	message.After = message.After.Minus(p.gap)
 	receipt, err := p.send(ctx, message, o.confirm)
 	var stored *peers.UnconfirmedError
@@ -157,6 +159,7 @@ func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...Publish
 		p.resetID()
 		return Position{}, err
 	}
+
 	p.last = receipt.Dot
 	return receipt.Context.Union(o.after), err
 }
@@ -168,6 +171,7 @@ func (p *Publisher) send(ctx context.Context, m topics.Publish, want peers.Confi
 		gap         Position // empty unless the members are behind
 		unknown     error    // set if a try may have published m
 	)
+
 	r, err := withRetry(ctx, p.client, fmt.Sprintf("publish to topic %q", p.topic),
 		func(try context.Context) (peers.Receipt, error) {
 			r, err := p.backend.Publish(try, m, want)
@@ -180,18 +184,21 @@ func (p *Publisher) send(ctx context.Context, m topics.Publish, want peers.Confi
 			if gap.IsEmpty() {
 				behindSince = p.client.clock.Now()
 			}
-			if gap = p.unreachable(try, m.After); !gap.IsEmpty() &&
+			gap = p.unreachable(try, m.After)
+			if !gap.IsEmpty() &&
 				p.client.clock.Now().Sub(behindSince) >= gapTimeout {
 				return r, ErrGap
 			}
 			return r, err
 		})
+
 	switch {
 	case err == ErrGap:
 		err = nil
 	case gap.IsEmpty() || !errors.Is(err, peers.ErrBehind):
 		return r, err
 	}
+
 	p.gap = p.gap.Union(gap)
 	return r, errors.Join(&GapError{gap}, unknown, err)
 }
@@ -248,6 +255,7 @@ func (s *subscription) run(ctx context.Context, yield func(Message, error) bool)
 	if err != nil {
 		return err
 	}
+
 	t := &retrier{client: s.client, op: fmt.Sprintf("subscribe to topic %q", s.topic)}
 	return t.run(ctx, func(time.Duration) (done bool, err error) {
 		from := s.at

@@ -69,6 +69,7 @@ func (w *watch) deliver(b leases.Batch, yield func(leases.Batch, error) bool) bo
 	if w.started && len(b.Changes) == 0 && b.At == w.from {
 		return true // skip the initial batch of a resumed stream
 	}
-	w.from, w.started = b.At, true
+	w.from = b.At
+	w.started = true
 	return yield(b, nil)
 }

@@ -57,6 +57,7 @@ func New(t testing.TB) *Cluster {
 	if err := n.Start(ctx); err != nil {
 		t.Fatalf("coorddtest: %v", err)
 	}
+
 	c := &Cluster{t: t, clock: runtimeClock, node: n}
 	c.closeAtEnd("the member", n.Close)
 

@@ -55,12 +55,15 @@ func decodeEntry(b []byte, ops []table.Op) (Entry, error) {
 	if err := leases.CheckVersion("log entry", version, entryVersion, since); err != nil {
 		return Entry{}, err
 	}
+
 	e := Entry{Ops: ops[:0]}
 	term, n := binary.Uvarint(b)
 	if n <= 0 || n > 1 && b[n-1] == 0 { // not the shortest form
 		return Entry{}, fmt.Errorf("log entry: %w: invalid term", leases.ErrCorrupt)
 	}
-	e.Term, b = term, b[n:]
+
+	e.Term = term
+	b = b[n:]
 	var decoder table.OpDecoder
 	for len(b) > 0 {
 		if len(e.Ops) == maxOps {

@@ -42,7 +42,9 @@ func newFeed(capacity int) *feed { return &feed{capacity: capacity, more: make(c
 
 // restart discards all revisions after the table has been replaced by one at pos.
 func (f *feed) restart(pos leases.Position) {
-	f.floor, f.ring, f.oldest = pos, nil, 0
+	f.floor = pos
+	f.ring = nil
+	f.oldest = 0
 	f.notify()
 }
 
@@ -96,7 +98,9 @@ func (f *feed) since(prefix string, from leases.Position) (leases.Batch, error) 
 	if err := f.missed(from); err != nil {
 		return leases.Batch{}, err
 	}
-	b, newest := leases.Batch{At: from}, f.newest().Revision
+
+	b := leases.Batch{At: from}
+	newest := f.newest().Revision
 	for at := from.Revision; at < newest && len(b.Changes) < maxBatch; {
 		at++
 		if r := f.at(at); r.lease != nil && strings.HasPrefix(r.lease.Name, prefix) {

@@ -85,19 +85,24 @@ func (f *FSM) Apply(l *raft.Log) any {
 	if f.haltErr != nil {
 		return Applied{}
 	}
+
 	entry, err := decodeEntry(l.Data, f.ops)
 	if err != nil {
 		f.halt(fmt.Errorf("cannot apply log entry %d: %w", l.Index, err))
 		return Applied{}
 	}
-	f.index, f.term = l.Index, l.Term
+
+	f.index = l.Index
+	f.term = l.Term
 	if f.rules.On(rules.DecidedTerm) && entry.Term != l.Term {
 		return Applied{StaleTerm: true}
 	}
+
 	a := Applied{Results: make([]table.Result, len(entry.Ops))}
 	for i, op := range entry.Ops {
 		a.Results[i] = f.apply(op)
 	}
+
 	clear(entry.Ops)
 	f.ops = entry.Ops
 	return a
@@ -157,7 +162,10 @@ func (f *FSM) Restore(r io.ReadCloser) error {
 		f.halt(err)
 		return err
 	}
-	f.table, f.index, f.term = restored, 0, 0
+
+	f.table = restored
+	f.index = 0
+	f.term = 0
 	f.restart()
 	return nil
 }
@@ -178,6 +186,8 @@ func (snapshot) Release() {}
 func (f *FSM) Reset() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.table, f.index, f.term = table.New(f.rules), 0, 0
+	f.table = table.New(f.rules)
+	f.index = 0
+	f.term = 0
 	f.feed.restart(leases.Position{})
 }

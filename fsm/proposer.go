@@ -116,13 +116,15 @@ func (p *Proposer) Run(ctx context.Context) {
 		spaced  <-chan time.Time // fires when the next entry may overlap the last one
 		overlap bool             // spaced has fired
 	)
+
 	for ctx.Err() == nil {
 		var wake <-chan struct{}
 		if len(p.inFlight) == 0 || overlap && len(p.inFlight) < maxInFlight {
 			if batch, data := p.next(); len(batch) == 0 {
 				wake = p.wake
 			} else {
-				spaced, overlap = nil, false
+				spaced = nil
+				overlap = false
 				if d := p.spacing(); d > 0 {
 					spacing.Reset(d)
 					spaced = spacing.C
@@ -138,7 +140,8 @@ func (p *Proposer) Run(ctx context.Context) {
 		case <-ctx.Done():
 		case <-wake:
 		case <-spaced:
-			spaced, overlap = nil, true
+			spaced = nil
+			overlap = true
 		case err := <-done:
 			p.finish(ctx, err)
 		}
@@ -160,6 +163,7 @@ func (p *Proposer) next() ([]proposal, []byte) {
 	if len(p.queue) == 0 {
 		return nil, nil
 	}
+
 	data := appendEntryHeader(p.buf[:0], p.term)
 	n := 0
 	for n < len(p.queue) && n < maxOps {
@@ -167,14 +171,18 @@ func (p *Proposer) next() ([]proposal, []byte) {
 		if n > 0 && len(longer) > maxBytes {
 			break
 		}
-		data, n = longer, n+1
+		data = longer
+		n = n + 1
 	}
+
 	p.buf = data
 	batch := p.queue[:n:n]
 	if n < len(p.queue) {
 		p.queue = p.queue[n:]
 	} else {
-		batch, p.queue, p.spare = p.queue, p.spare, nil
+		batch = p.queue
+		p.queue = p.spare
+		p.spare = nil
 	}
 	return batch, bytes.Clone(data) // Raft retains the slice
 }
@@ -226,6 +234,7 @@ func (p *Proposer) finish(ctx context.Context, err error) {
 		fail(e.batch, err)
 		return
 	}
+
 	applied := e.future.Response().(Applied)
 	switch {
 	case applied.StaleTerm:
@@ -281,10 +290,12 @@ func (p *Proposer) end() {
 			fail(e.batch, fmt.Errorf("%w: leadership lost while committing the request", leases.ErrUnknownOutcome))
 		}
 	}
+
 	cause := p.termEnded()
 	p.mu.Lock()
 	queue := p.queue
-	p.queue, p.ended = nil, cause
+	p.queue = nil
+	p.ended = cause
 	p.mu.Unlock()
 	fail(queue, cause)
 }

@@ -112,6 +112,7 @@ func (e *NotHeldError) Error() string {
 	if e.Token != 0 {
 		s += fmt.Sprintf(" under token %v", e.Token)
 	}
+
 	switch e.Reason {
 	case ReasonUnknown:
 	case ReasonExpired:

@@ -59,6 +59,7 @@ func (o Owner) String() string {
 	if o.Host != "" {
 		s += " on " + o.Host
 	}
+
 	var more []string
 	if o.PID != 0 {
 		more = append(more, fmt.Sprintf("pid %d", o.PID))
@@ -101,6 +102,7 @@ func (r *AcquireRequest) validateFields() error {
 	case len(r.Attributes) > MaxAttributes:
 		return Invalidf("attributes", fmt.Sprintf("%d bytes", len(r.Attributes)), "at most %d bytes", MaxAttributes)
 	}
+
 	for _, f := range []struct{ field, value string }{
 		{"owner label", r.Owner.Label}, {"owner site", r.Owner.Site}, {"owner host", r.Owner.Host},
 	} {

@@ -82,6 +82,7 @@ func (m *Member) start(ctx context.Context, o options) error {
 	if err := memberconfig.Validate(&config, flagset.Keys); err != nil {
 		return err
 	}
+
 	memberconfig.WarnInsecure(config, flagset.Keys)
 
 	if m.node, err = node.New(config); err != nil {

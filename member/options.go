@@ -82,7 +82,8 @@ func (o *options) read(file string) (*memberconfig.Settings, error) {
 		return nil, errs.Errorf(leases.ErrInvalid, "%v", err)
 	}
 
-	if file = cmp.Or(file, os.Getenv("COORDD_CONFIG")); file != "" {
+	file = cmp.Or(file, os.Getenv("COORDD_CONFIG"))
+	if file != "" {
 		if err := memberconfig.ApplyFile(flags, file); err != nil {
 			return nil, err
 		}
@@ -96,6 +97,7 @@ func (o *options) read(file string) (*memberconfig.Settings, error) {
 	if o.log == nil && logConfigured {
 		o.log = slog.New(settings.LogHandler(os.Stderr))
 	}
+
 	o.log = cmp.Or(o.log, slog.Default())
 
 	return settings, nil

@@ -77,6 +77,7 @@ func (a *adminServer) GossipKeys(
 	case *adminv1.GossipKeysRequest_Remove:
 		change = func(k *gossip.Keyring) error { return withKey(k, to.Remove, k.Remove) }
 	}
+
 	keys, err := a.changeGossipKeys(change)
 	return &adminv1.GossipKeysResponse{Keys: keys}, err
 }
@@ -87,7 +88,9 @@ func (a *adminServer) changeGossipKeys(change func(*gossip.Keyring) error) ([]st
 	if a.cfg.Gossip == "" || a.cfg.gossipKeys == nil {
 		return nil, errs.Errorf(leases.ErrInvalid, "the member has no keyring; start it with --gossip-keyring")
 	}
-	keys, path := a.cfg.gossipKeys, a.cfg.GossipKeyring
+
+	keys := a.cfg.gossipKeys
+	path := a.cfg.GossipKeyring
 	if change != nil {
 		if err := change(keys); err != nil {
 			return nil, err
@@ -179,6 +182,7 @@ func (a *adminServer) Handover(ctx context.Context, req *adminv1.HandoverRequest
 		resp, err := a.toLeader(ctx, &peerv1.AdminRequest{Handover: req})
 		return resp.GetHandover(), err
 	}
+
 	c, err := a.authority.Handover(ctx, req.GetTo())
 	return &adminv1.HandoverResponse{Epoch: c.Epoch, PauseMs: server.MillisUp(c.Took)}, err
 }

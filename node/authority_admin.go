@@ -44,6 +44,7 @@ func (ad *authorityAdmin) Handover(ctx context.Context, to string) (AuthorityCha
 	if !ad.driver.inUse() {
 		return AuthorityChange{}, errNoArbiter()
 	}
+
 	ctx, stop := await.CallContext(ctx, ad.ctx, ad.cfg.Name)
 	defer stop()
 	fresh := a.load() // another node may have just moved authority
@@ -54,6 +55,7 @@ func (ad *authorityAdmin) Handover(ctx context.Context, to string) (AuthorityCha
 	if string(before.Mode) == to { // nothing will pause
 		return ad.handover(ctx, before, to)
 	}
+
 	measuring, cancel := context.WithCancel(ctx)
 	defer cancel()
 	pause := make(chan time.Duration, 1)
@@ -116,6 +118,7 @@ func (ad *authorityAdmin) handover(ctx context.Context, before authority.Root, t
 	default:
 		return AuthorityChange{}, &leases.InvalidError{Field: "to", Value: truncate(to), Want: "fallback or raft"}
 	}
+
 	root, _ := a.root()
 	return AuthorityChange{Epoch: root.Epoch}, nil
 }
@@ -145,6 +148,7 @@ func (ad *authorityAdmin) pin(ctx context.Context) (AuthorityChange, error) {
 		grace = m.GraceRemaining(now)
 		return !m.Pinning()
 	})
+
 	switch {
 	case err != nil:
 		return AuthorityChange{}, await.Unknown(ctx)
@@ -163,11 +167,13 @@ func (ad *authorityAdmin) Takeover(ctx context.Context) (AuthorityChange, error)
 	if !ad.driver.inUse() {
 		return AuthorityChange{}, errNoArbiter()
 	}
+
 	ctx, stop := await.CallContext(ctx, ad.ctx, ad.cfg.Name)
 	defer stop()
 	if !a.load() {
 		return AuthorityChange{}, a.unreachableError()
 	}
+
 	began := ad.clock.Now()
 	root, known := a.root()
 	switch {
@@ -181,6 +187,7 @@ func (ad *authorityAdmin) Takeover(ctx context.Context) (AuthorityChange, error)
 	if ctx.Err() != nil { // the operator's check of the candidates may be out of date
 		return AuthorityChange{}, &leases.UnavailableError{Reason: "the request ended before the takeover started"}
 	}
+
 	var from, version arbiter.Version
 	a.update(func(m *authority.Machine, now clock.Instant) {
 		from = m.Version()
@@ -192,6 +199,7 @@ func (ad *authorityAdmin) Takeover(ctx context.Context) (AuthorityChange, error)
 		root, version, _ = m.Root()
 		return root.Epoch > before || !m.Forcing()
 	})
+
 	switch {
 	case err != nil:
 		return AuthorityChange{}, await.Unknown(ctx)
@@ -216,6 +224,7 @@ func (ad *authorityAdmin) checkHandover(ctx context.Context, root authority.Root
 	if root.Mode != authority.Raft || ad.driver.term.Load() == nil {
 		return nil // the handover fails anyway
 	}
+
 	var held []*leases.Lease
 	ad.fsm.View(func(t *table.Table) { held = slices.Collect(t.All()) })
 	cfg := ad.driver.fallbackConfig(root)
@@ -253,10 +262,12 @@ const pausePoll = 25 * time.Millisecond
 // a change only when it reads the root register. Members that do not respond, cannot reach the
 // arbiter or are outside the Raft group are left out.
 func (ad *authorityAdmin) measurePause(ctx context.Context, before authority.Root) time.Duration {
-	began, from := ad.clock.Now(), before.Epoch
+	began := ad.clock.Now()
+	from := before.Epoch
 	if before.Mode == authority.Importing { // the pause has begun, and ends in this epoch
 		from--
 	}
+
 	for {
 		sent := ad.clock.Now()
 		members := ad.reporter.status().Members

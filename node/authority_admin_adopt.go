@@ -19,7 +19,9 @@ import (
 
 // Adopt implements Node.Adopt.
 func (ad *authorityAdmin) Adopt(ctx context.Context) (AuthorityChange, error) {
-	began, a, g := ad.clock.Now(), ad.driver, ad.local.leadingGroup()
+	began := ad.clock.Now()
+	a := ad.driver
+	g := ad.local.leadingGroup()
 	if a == nil {
 		return AuthorityChange{}, errs.Errorf(leases.ErrInvalid,
 			"the leader has no arbiter to adopt; restart the members with --arbiter")
@@ -30,14 +32,17 @@ func (ad *authorityAdmin) Adopt(ctx context.Context) (AuthorityChange, error) {
 	if root, known := a.root(); known && ad.local.identity().HasArbiter { // already adopted
 		return AuthorityChange{Epoch: root.Epoch}, nil
 	}
+
 	ctx, stop := await.CallContext(ctx, ad.ctx, ad.cfg.Name)
 	defer stop()
 	shards, err := ad.checkAdoption(ctx, g)
 	if err != nil {
 		return AuthorityChange{}, err
 	}
+
 	term := g.Raft.CurrentTerm()
-	own, run := ad.lessors.proposer(g, term), make(chan struct{})
+	own := ad.lessors.proposer(g, term)
+	run := make(chan struct{})
 	proposing, end := context.WithCancel(ctx)
 	go func() { defer close(run); own.Run(proposing) }()
 	var epoch uint32
@@ -58,6 +63,7 @@ func (ad *authorityAdmin) Adopt(ctx context.Context) (AuthorityChange, error) {
 			Reason: "unexpected lease table outcome: " + r.Outcome.String(),
 		}
 	}
+
 	ad.log.Info("adopted the arbiter", "shards", shards.Count)
 	ad.driver.enableAndRestart()
 	var root authority.Root
@@ -68,6 +74,7 @@ func (ad *authorityAdmin) Adopt(ctx context.Context) (AuthorityChange, error) {
 		_, open := m.Window(now, g.Raft.CurrentTerm()) // opens once the table reaches the root epoch
 		return open != "" || root.Owner.Node != "" && root.Owner.Node != ad.cfg.Name || rootErr != nil
 	})
+
 	switch {
 	case err != nil:
 		return AuthorityChange{}, await.Unknown(ctx)
@@ -86,6 +93,7 @@ func (ad *authorityAdmin) checkAdoption(ctx context.Context, g *group) (none lea
 		return none, errs.Errorf(leases.ErrInvalid, "the arbiter belongs to cluster %v; "+
 			"run coordd arbiter init with other stores, or with prefix= in their URLs", root.Cluster)
 	}
+
 	var unreachable []string
 	for _, s := range g.Servers() {
 		if s.Suffrage != raft.Voter || string(s.ID) == ad.local.identity().ServerID() {

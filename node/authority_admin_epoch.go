@@ -32,6 +32,7 @@ func (ad *authorityAdmin) RaiseEpoch(ctx context.Context, to uint32) (RaiseEpoch
 	if to > MaxRequestedEpoch {
 		return RaiseEpochResult{}, leases.Invalidf("epoch", to, "1 to %d", MaxRequestedEpoch)
 	}
+
 	before := ad.local.newestToken().Epoch()
 	raise := ad.raiseTable
 	if ad.driver.inUse() {
@@ -40,6 +41,7 @@ func (ad *authorityAdmin) RaiseEpoch(ctx context.Context, to uint32) (RaiseEpoch
 	if err := raise(ctx, to); err != nil {
 		return RaiseEpochResult{}, err
 	}
+
 	newest := ad.local.newestToken()
 	if newest.Epoch() > before {
 		ad.log.Info("raised the epoch on request", "from", before, "to", newest.Epoch())
@@ -65,12 +67,14 @@ func (ad *authorityAdmin) raiseTo(ctx context.Context, to uint32) error {
 	case <-ctx.Done():
 		return &leases.UnavailableError{Reason: "another request is raising the epoch"}
 	}
+
 	fresh := ad.driver.load() // another node may have just moved authority
 	g := ad.local.raftGroup()
 	leads := func() bool { return g != nil && g.Raft.State() == raft.Leader }
 	if err := ad.checkRaise(leads()); err != nil {
 		return err
 	}
+
 	var began bool
 	ad.driver.view(func(m *authority.Machine, _ clock.Instant) { began = m.ReachedEpoch(to) })
 	switch {
@@ -79,6 +83,7 @@ func (ad *authorityAdmin) raiseTo(ctx context.Context, to uint32) error {
 	case !fresh:
 		return ad.driver.unreachableError()
 	}
+
 	ad.driver.raise.Store(to)
 	defer ad.driver.raise.Store(0)
 	ad.driver.notify()
@@ -87,6 +92,7 @@ func (ad *authorityAdmin) raiseTo(ctx context.Context, to uint32) error {
 		began = m.ReachedEpoch(to)
 		return began || root.Mode != authority.Raft || !leads()
 	})
+
 	switch {
 	case err != nil:
 		return await.Unknown(ctx)

@@ -112,7 +112,8 @@ func (a *authorityDriver) run() {
 		self, g := a.local.identityAndGroup()
 		a.mu.Lock()
 		if state.Leading && g != nil && self.Group == state.Group {
-			state.Voters, state.ChangingVoters = g.voters(state.Term), a.changingVoters
+			state.Voters = g.voters(state.Term)
+			state.ChangingVoters = a.changingVoters
 		}
 		todo, next := a.machine.Next(a.clock.Now(), state)
 		if a.machine.AwaitsTakeover(a.clock.Now()) {
@@ -172,7 +173,8 @@ func (a *authorityDriver) update(f func(m *authority.Machine, now clock.Instant)
 func (a *authorityDriver) waitUntil(ctx context.Context, f func(m *authority.Machine, now clock.Instant) bool) error {
 	for {
 		a.mu.Lock()
-		done, changed := f(a.machine, a.clock.Now()), a.changed
+		done := f(a.machine, a.clock.Now())
+		changed := a.changed
 		a.mu.Unlock()
 		if done {
 			return nil
@@ -225,7 +227,8 @@ func (a *authorityDriver) report() {
 	}
 	if self := a.local.identity(); known && (!self.HasArbiter || self.ProofKey != root.ProofKey) {
 		if err := a.local.updateIdentity(func(self *identity.Identity) {
-			self.HasArbiter, self.ProofKey = true, root.ProofKey
+			self.HasArbiter = true
+			self.ProofKey = root.ProofKey
 		}); err != nil {
 			a.log.Error("failed to record the arbiter in the node identity", "err", err)
 		}
@@ -233,6 +236,7 @@ func (a *authorityDriver) report() {
 	if f := root.Failback; f.Cause != "" && f.Failures != a.failures {
 		a.log.Warn("failback is postponed; serving in fallback mode", "cause", f.Cause, "failures", f.Failures)
 	}
+
 	a.failures = root.Failback.Failures
 	if err != nil {
 		a.storeState("waiting: " + line)
@@ -241,6 +245,7 @@ func (a *authorityDriver) report() {
 	if line == "" || line == a.logged || err != nil && a.clock.Now().Before(a.quietUntil) {
 		return
 	}
+
 	a.logged = line
 	a.countTransitions(root)
 	if err != nil {
@@ -248,6 +253,7 @@ func (a *authorityDriver) report() {
 		a.log.Error(line)
 		return
 	}
+
 	a.log.Info(line, "group", root.Group, "grace_done", root.GraceDone)
 }
 
@@ -365,6 +371,7 @@ func (a *authorityDriver) executeAsLeader(action authority.Action) error {
 	if r == nil {
 		return errTermEnded
 	}
+
 	switch action := action.(type) {
 	case authority.Import:
 		return a.importLeases(r, action)

@@ -79,8 +79,11 @@ func (a *authorityDriver) survey(action authority.Survey) error {
 			cancel(errGraceEnded)
 		}
 	})
+
 	root, _ := a.root()
-	self, began, log := a.local.identity().ServerID(), a.clock.Now(), a.log.With("epoch", action.Epoch)
+	self := a.local.identity().ServerID()
+	began := a.clock.Now()
+	log := a.log.With("epoch", action.Epoch)
 	log.Debug("surveying the voters' logs to end the grace period early", "voters", len(action.Voters),
 		"needed", survey.Needed(len(action.Voters)))
 	found, err := surveyor.Collect(ctx, surveyor.Config{
@@ -94,6 +97,7 @@ func (a *authorityDriver) survey(action authority.Survey) error {
 		cfg.Standby = root.Owner.Node != a.cfg.Name
 		err = fallback.InstallAll(ctx, cfg, action.Epoch, action.RaftEpoch, found.Leases)
 	}
+
 	outcome := "failed"
 	switch {
 	case err == nil:
@@ -101,8 +105,10 @@ func (a *authorityDriver) survey(action authority.Survey) error {
 		log.Debug("survey completed", "leases", len(found.Leases), "term", found.Last.Term, "index", found.Last.Index,
 			"took", a.clock.Now().Sub(began))
 	case errors.Is(context.Cause(ctx), errGraceEnded):
-		outcome, err = "canceled", errGraceEnded
+		outcome = "canceled"
+		err = errGraceEnded
 	}
+
 	a.metrics.surveys.WithLabelValues(outcome).Inc()
 	return err
 }
@@ -132,6 +138,7 @@ func (a *authorityDriver) requestPromises(action authority.RequestPromises) {
 			}
 		})
 	}
+
 	for range action.Names {
 		a.update(<-results)
 	}
@@ -144,18 +151,22 @@ func (a *authorityDriver) requestPromise(
 		promised, _ = a.promise(p)
 		return promised, false
 	}
+
 	g := a.local.raftGroup()
 	if g == nil {
 		return false, false
 	}
+
 	server, err := g.ServerByName(name)
 	if err != nil {
 		return false, false
 	}
+
 	client, err := a.dir.DialID(string(server.ID))
 	if err != nil {
 		return false, false
 	}
+
 	req := &peerv1.PromiseRequest{
 		Cluster: p.Cluster[:], Group: p.Group[:], ServerId: string(server.ID), Epoch: p.Epoch, Term: p.Term,
 		Sequence: uint64(p.Seq), Nonce: p.Nonce,
@@ -163,6 +174,7 @@ func (a *authorityDriver) requestPromise(
 	if in := p.Inherit; in != nil {
 		req.Inherit = &peerv1.Inheritance{Sequence: uint64(in.Seq), Nodes: in.Nodes, Voters: in.Voters}
 	}
+
 	resp, err := client.Promise(ctx, req)
 	return err == nil && resp.GetPromised() && resp.GetNonce() == p.Nonce, resp.GetReachesArbiter()
 }
@@ -188,6 +200,7 @@ func (a *authorityDriver) transferLeadership(action authority.TransferLeadership
 	if g == nil || g.Raft.State() != raft.Leader || raftgroup.Voters(g.Servers()) < 2 {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(a.ctx, 2*a.cfg.ElectionTimeout)
 	defer cancel()
 	for _, s := range g.Servers() {
@@ -234,10 +247,12 @@ func (a *authorityDriver) importLeases(r *leaderTerm, action authority.Import) e
 				limit.Round(time.Millisecond)))
 		}).Stop()
 	}
+
 	exported, err := fallback.SealAll(ctx, a.fallbackConfig(root), action.Epoch, action.RaftEpoch, nil)
 	if err != nil {
 		return cmp.Or(context.Cause(ctx), err)
 	}
+
 	// Holders cannot renew meanwhile, so the parts must not take a round trip each. The proposer
 	// limits the size of an entry.
 	parts := slices.Collect(slices.Chunk(exported, table.MaxPart))
@@ -248,6 +263,7 @@ func (a *authorityDriver) importLeases(r *leaderTerm, action authority.Import) e
 			errs[i] = r.apply(table.Op{Kind: table.KindImportPart, Epoch: action.Epoch, Leases: part}, table.Staged)
 		})
 	}
+
 	staging.Wait()
 	if err := cmp.Or(errs...); err != nil {
 		return err
@@ -256,6 +272,7 @@ func (a *authorityDriver) importLeases(r *leaderTerm, action authority.Import) e
 		table.Imported); err != nil {
 		return err
 	}
+
 	a.log.Info("imported leases from the arbiter", "epoch", action.Epoch, "leases", len(exported))
 	return nil
 }

@@ -33,11 +33,14 @@ func (a *authorityDriver) ceilingFor(root authority.Root, r *leaderTerm) time.Du
 	if r == nil {
 		return 0
 	}
-	c, now := &a.ceiling, a.clock.Now()
+
+	c := &a.ceiling
+	now := a.clock.Now()
 	le := r.lessor.Load()
 	if le == nil {
 		return 0
 	}
+
 	inUse := max(le.LongestTTL(), root.Params.MinGrace())
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -46,7 +49,8 @@ func (a *authorityDriver) ceilingFor(root authority.Root, r *leaderTerm) time.Du
 	want := max(inUse, slices.Max(append(c.wanted, 0)))
 	switch {
 	case want >= root.Ceiling():
-		c.idle, c.limit = 0, 0
+		c.idle = 0
+		c.limit = 0
 		return want
 	case c.idle == 0:
 		c.idle = now
@@ -64,6 +68,7 @@ func (a *authorityDriver) waitForTTL(ctx context.Context, r *leaderTerm, ttl tim
 	if a.ttlAllowed(ttl) {
 		return nil
 	}
+
 	a.ceiling.addWaiter(ttl)
 	defer a.ceiling.removeWaiter(ttl)
 	a.notify()
@@ -77,6 +82,7 @@ func (a *authorityDriver) waitForTTL(ctx context.Context, r *leaderTerm, ttl tim
 			(a.unreachable.Load() && !m.ArbiterReachable(now) || a.writes.Err() != nil)
 		return outage || r.ctx.Err() != nil || a.ceiling.allows(m, ttl)
 	})
+
 	switch {
 	case r.ctx.Err() != nil:
 		return errs.Errorf(leases.ErrUnavailable, "%v", errTermEnded)

@@ -36,10 +36,12 @@ func (a *authorityDriver) enable() bool {
 	if !wasActive {
 		a.machine = a.newMachine() // picks up the current cluster ID
 	}
+
 	a.mu.Unlock()
 	if wasActive {
 		return false
 	}
+
 	a.loops.Go(a.run)
 	a.loops.Go(a.scanShards)
 	a.loops.Go(a.probeWrites)
@@ -143,8 +145,10 @@ func (a *authorityDriver) watchPause() {
 		if root, _ := a.root(); root.RunsLost != a.resumed.Load() {
 			ctx, cancel := a.callContext()
 			paused, err := runstore.Paused(ctx, a.cfg.Arbiter, root.RunsLost)
-			if cancel(); err == nil {
-				if a.runsPaused.Store(paused); !paused {
+			cancel()
+			if err == nil {
+				a.runsPaused.Store(paused)
+				if !paused {
 					a.resumed.Store(root.RunsLost)
 				}
 			}

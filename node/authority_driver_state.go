@@ -63,11 +63,14 @@ func (a *authorityDriver) checkSuccessor(successor directory.Peer) error {
 	if root, known := a.root(); !known || root.Mode != authority.Raft {
 		return nil
 	}
+
 	var proved, rejected bool
 	a.view(func(m *authority.Machine, now clock.Instant) {
 		proved, rejected = slices.Contains(m.Successors(now), successor.Name), m.WriteRejected()
 	})
-	name, began := "the current leader", a.clock.Now()
+
+	name := "the current leader"
+	began := a.clock.Now()
 	switch {
 	case a.err() != nil: // other registers may still accept writes
 	case proved:
@@ -75,7 +78,8 @@ func (a *authorityDriver) checkSuccessor(successor directory.Peer) error {
 	case successor.NoArbiter:
 		name = successor.Name
 	case !rejected: // members report failing writes only after several seconds
-		if a.probe(); a.writes.Succeeded(a.clock.Now().Sub(began) + time.Millisecond) {
+		a.probe()
+		if a.writes.Succeeded(a.clock.Now().Sub(began) + time.Millisecond) {
 			return nil
 		}
 	}
@@ -114,15 +118,18 @@ func (a *authorityDriver) nodeState() authority.NodeState {
 	if g == nil {
 		return f
 	}
+
 	f.Group = self.Group
 	f.QuorumLost = a.quorumLost(g.Servers())
 	if _, id := g.Raft.LeaderWithID(); id != "" && self.Group == root.Group {
 		f.HasLeader = true
 	}
+
 	f.Leading, f.Term = g.Raft.State() == raft.Leader, g.Raft.CurrentTerm()
 	if !f.Leading {
 		return f
 	}
+
 	r := a.term.Load()
 	f.Ready = r != nil && r.group == g && r.term == f.Term
 	f.Bump, f.Raise = counter >= tokens.MaxCounter/2, a.raise.Load()
@@ -131,6 +138,7 @@ func (a *authorityDriver) nodeState() authority.NodeState {
 			f.VoterNames = append(f.VoterNames, identity.NameOf(string(s.ID)))
 		}
 	}
+
 	f.Members, f.Removed = a.rootMembers(g, root)
 	f.Candidates = takeoverCandidates(g, f.Members)
 	if known {
@@ -164,6 +172,7 @@ func (a *authorityDriver) rootMembers(g *group, root authority.Root) (members []
 			})
 		}
 	}
+
 	for _, m := range root.Members {
 		included := slices.ContainsFunc(members, func(o authority.Member) bool { return o.Name == m.Name })
 		if e, _ := a.dir.Get(m.ServerID); e.Leaving || a.removed.has(m.ServerID) {
@@ -172,6 +181,7 @@ func (a *authorityDriver) rootMembers(g *group, root authority.Root) (members []
 			members = append(members, m)
 		}
 	}
+
 	slices.SortStableFunc(members, func(a, b authority.Member) int { return strings.Compare(a.Name, b.Name) })
 	return slices.CompactFunc(members, func(a, b authority.Member) bool { return a.Name == b.Name }), removed
 }
@@ -202,6 +212,7 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 	s := &AuthorityStatus{
 		ShardUsage: shardUsage, RunsPaused: a.runsPaused.Load(), Err: cmp.Or(a.err(), a.store.Err()),
 	}
+
 	a.view(func(m *authority.Machine, now clock.Instant) {
 		root, version, _ := m.Root()
 		root.ProofKey = proof.Key{} // status is public
@@ -219,14 +230,17 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 		s.Arbiter = h.Health()
 	}
 	if err := a.writes.Err(); err != nil && s.Arbiter.Reachable {
-		s.Arbiter.Reachable, s.Arbiter.Err = false, err
+		s.Arbiter.Reachable = false
+		s.Arbiter.Err = err
 		if len(s.Arbiter.Stores) == 1 { // an only store reports just its reads
-			s.Arbiter.Stores[0].Reachable, s.Arbiter.Stores[0].Err = false, err
+			s.Arbiter.Stores[0].Reachable = false
+			s.Arbiter.Stores[0].Err = err
 		}
 	}
 	if len(s.Arbiter.Stores) == 0 {
 		s.Arbiter.Stores = []arbiter.Health{s.Arbiter}
 	}
+
 	s.Arbiter.RoundTrip = a.clientCalls.RoundTrip() // one slow call must not cause a warning
 	return s
 }

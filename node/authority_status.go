@@ -79,6 +79,7 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 	if s == nil {
 		return nil
 	}
+
 	r := &s.root
 	p := &coorddv1.Authority{
 		Mode: string(r.Mode), Epoch: r.Epoch, RaftEpoch: r.RaftEpoch, Owner: r.Owner.Node, OwnerTerm: r.Owner.Term,
@@ -101,11 +102,14 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 	if s.Err != nil {
 		p.Arbiter.Error, p.Arbiter.NextStep = errs.Split(s.Err)
 	}
+
 	for shard, bytes := range s.ShardUsage {
 		if bytes > p.Shards.FullestBytes {
-			p.Shards.Fullest, p.Shards.FullestBytes = uint32(shard), bytes
+			p.Shards.Fullest = uint32(shard)
+			p.Shards.FullestBytes = bytes
 		}
 	}
+
 	for _, c := range r.History {
 		p.History = append(p.History, &coorddv1.AuthorityChange{
 			Epoch: c.Epoch, Mode: string(c.Mode), Node: c.Node, Reason: string(c.Reason), AtUnixMs: c.At.UnixMilli(),

@@ -67,7 +67,8 @@ func (w *certificateWatcher) run() {
 	last := w.cfg.TLS.Status()
 	for w.certificate.Store(new(last)); !last.NotAfter.IsZero() && w.ctx.Err() == nil; {
 		w.pause(certificatePoll)
-		now, hasDomains := w.cfg.TLS.Status(), len(w.domains.Status()) > 0
+		now := w.cfg.TLS.Status()
+		hasDomains := len(w.domains.Status()) > 0
 		w.certificate.Store(&now)
 		switch {
 		case now.Err != nil && last.Err == nil:
@@ -80,7 +81,8 @@ func (w *certificateWatcher) run() {
 		case now.ReloadErr == nil && (last.ReloadErr != nil || !now.NotAfter.Equal(last.NotAfter)):
 			w.log.Info("reloaded the certificate", "expires", now.NotAfter)
 		}
-		if last = now; now.Err != nil {
+		last = now
+		if now.Err != nil {
 			w.stepDown(hasDomains)
 		}
 	}
@@ -94,6 +96,7 @@ func (w *certificateWatcher) stepDown(hasDomains bool) {
 	if g == nil || g.Raft.State() != raft.Leader {
 		return
 	}
+
 	var valid []raft.Server
 	var mayTakeOver bool
 	servers := g.Servers()
@@ -115,12 +118,14 @@ func (w *certificateWatcher) stepDown(hasDomains bool) {
 		}
 		return
 	}
+
 	for _, s := range valid {
 		if e, _ := w.dir.Get(string(s.ID)); w.driver.checkSuccessor(e) == nil {
 			w.log.Warn("transferring leadership, because the certificate is invalid", "to", e.Name)
 			ctx, cancel := context.WithTimeout(w.ctx, certificatePoll)
 			err := g.TransferLeadership(ctx, s)
-			if cancel(); err == nil {
+			cancel()
+			if err == nil {
 				return
 			}
 		}

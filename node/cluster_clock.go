@@ -72,9 +72,11 @@ func (c *clusterClock) sample() clockSample {
 			latest[p.Name] = p
 		}
 	}
+
 	for _, p := range latest {
 		s.bases = append(s.bases, p.ClockBase)
 	}
+
 	slices.Sort(s.bases)
 	return s
 }
@@ -114,6 +116,7 @@ func (c *clusterClock) check() error {
 	if c.agreed.Load() != 0 {
 		return nil
 	}
+
 	s := c.sample()
 	_, known := s.trusted()
 	switch gap := s.bases[len(s.bases)-1] - s.bases[0]; {

@@ -222,6 +222,7 @@ func (c *Config) Validate() error {
 	} else if (c.DataDir == "") != c.InMemory && c.hooks.Storage == nil {
 		reject("Config.DataDir", c.DataDir, "either a directory or, with an arbiter, Config.InMemory")
 	}
+
 	c.validateListeners(reject)
 	c.validateAuthority(reject)
 	c.validateDomains(reject)
@@ -236,12 +237,14 @@ func (c *Config) Validate() error {
 			problems = append(problems, err)
 		}
 	}
+
 	checkRange(reject, "Config.FirstEpoch", c.FirstEpoch, 1, tokens.MaxEpoch/2)
 	checkRange(reject, "Config.ElectionTimeout", c.ElectionTimeout, MinElectionTimeout, MaxElectionTimeout)
 	checkMillis(reject, "Config.MaxTTL", c.MaxTTL, leases.MinTTL, leases.MaxTTL)
 	if len(c.Join) > maxJoin {
 		reject("Config.Join", fmt.Sprintf("%d addresses", len(c.Join)), fmt.Sprintf("at most %d addresses", maxJoin))
 	}
+
 	for _, a := range c.Join {
 		if _, _, err := net.SplitHostPort(a); err != nil {
 			reject("Config.Join", a, "host:port")
@@ -250,6 +253,7 @@ func (c *Config) Validate() error {
 	if err := c.validateAdvertise(); err != nil {
 		problems = append(problems, err)
 	}
+
 	const maxAcquires = 10_000_000
 	checkRange(reject, "Config.MaxInflightAcquires", c.MaxInflightAcquires, 1, maxAcquires)
 	checkRange(reject, "Config.MaxWaiters", c.MaxWaiters, 1, maxAcquires)
@@ -311,6 +315,7 @@ func (c *Config) validateListeners(reject func(field, value, want string)) {
 			reject(field, addr, "a loopback address while TLS is off; set Config.TLS, or set Config.Insecure")
 		}
 	}
+
 	check("Config.Listen", c.Listen, c.Network == nil)
 	if c.HTTP != "" {
 		check("Config.HTTP", c.HTTP, true)
@@ -350,6 +355,7 @@ func (c *Config) setDefaults() {
 	if c.AdminSocket == "" && c.DataDir != "" {
 		c.AdminSocket = filepath.Join(c.DataDir, AdminSocketName)
 	}
+
 	c.FirstEpoch = cmp.Or(c.FirstEpoch, 1)
 	c.Checkpoints = cmp.Or(c.Checkpoints, checkpoints.DefaultLimits())
 	c.Topics, c.Journal = cmp.Or(c.Topics, topics.DefaultLimits()), cmp.Or(c.Journal, topics.DefaultLimits())
@@ -432,6 +438,7 @@ func (c *Config) validateGossip() []error {
 		}
 		return nil
 	}
+
 	c.gossipKeys = nil
 	if c.GossipKeyring != "" {
 		keys, err := gossip.LoadKeyring(c.GossipKeyring)
@@ -440,6 +447,7 @@ func (c *Config) validateGossip() []error {
 		}
 		c.gossipKeys = keys
 	}
+
 	_, err := gossip.New(c.gossip(leases.ID{1}))
 	if all, joined := err.(interface{ Unwrap() []error }); joined {
 		return all.Unwrap()

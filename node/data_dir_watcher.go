@@ -39,7 +39,8 @@ func (w dataDirWatcher) run() {
 func (w dataDirWatcher) report(err error) {
 	switch failed := w.dataDirError() != ""; {
 	case err != nil:
-		if w.dataDirErr.Store(&err); !failed {
+		w.dataDirErr.Store(&err)
+		if !failed {
 			w.log.Error("cannot use the data directory", "err", err)
 		}
 	case failed:

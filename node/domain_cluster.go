@@ -160,9 +160,11 @@ func (c *domainCluster) sendTo(ctx context.Context, address string, r *delegatio
 	if err != nil {
 		return delegation.Response{Err: err}
 	}
+
 	resp, err := client.Delegate(ctx, &peerv1.DelegateRequest{
 		Cluster: idBytes(c.local.identity().Cluster), Op: table.AppendOp(nil, r.Op), Proof: r.Proof[:],
 	})
+
 	grant := leases.Grant{Token: tokens.Token(resp.GetToken()), AcquiredAt: time.UnixMilli(resp.GetAcquiredAtUnixMs())}
 	copy(grant.Proof[:], resp.GetProof())
 	return delegation.Response{
@@ -188,21 +190,25 @@ func (c *domainCluster) HandOver(ctx context.Context, address string, h domains.
 		defer conn.Close()
 		peer = peerv1.NewPeerClient(conn)
 	}
+
 	stream, err := peer.TakeDomain(ctx)
 	if err != nil {
 		return transport.FromGRPC(err)
 	}
+
 	// A failed Send returns only EOF. CloseAndRecv returns the real error.
 	_ = stream.Send(&peerv1.TakeDomainRequest{
 		Cluster: idBytes(c.local.identity().Cluster), Domain: h.Name, Token: uint64(h.Token),
 		TtlMs: server.MillisUp(h.TTL),
 		Epoch: h.At.Epoch, Revision: h.At.Revision, Count: uint32(len(h.Leases)),
 	})
+
 	for part := range slices.Chunk(h.Leases, table.MaxPart) {
 		_ = stream.Send(&peerv1.TakeDomainRequest{
 			Leases: table.AppendOp(nil, table.Op{Kind: table.KindImportPart, Leases: part}),
 		})
 	}
+
 	_, err = stream.CloseAndRecv()
 	return transport.FromGRPC(err)
 }

@@ -71,7 +71,8 @@ func (e *env) setState(state string) {
 func (e *env) storeState(state string) (changed bool) {
 	e.stateMu.Lock()
 	defer e.stateMu.Unlock()
-	changed, e.state = e.state != state, state
+	changed = e.state != state
+	e.state = state
 	return changed
 }
 

@@ -24,15 +24,18 @@ func (p fallbackPeers) Addresses() (self string, others []string) {
 	if d.arbiterUsable() {
 		roundTrips[self] = d.clientCalls.FastestRoundTrip()
 	}
+
 	for _, e := range d.dir.Reachable() {
 		if !e.NoArbiter && slices.Contains(others, e.Address) {
 			roundTrips[e.Address] = e.ArbiterRoundTrip
 		}
 	}
+
 	best := time.Hour
 	for _, t := range roundTrips {
 		best = min(best, cmp.Or(t, best)) // an earlier release reports none
 	}
+
 	slow := func(address string) bool { return fallback.MuchSlower(roundTrips[address], best) }
 	if slow(self) {
 		self = ""
@@ -61,6 +64,7 @@ func toForwardRequest(ops []table.Op) *peerv1.ForwardRenewalsRequest {
 			req.Leases = append(req.Leases, renewal)
 		}
 	}
+
 	req.Session = session[:]
 	return req
 }
@@ -70,6 +74,7 @@ func fromForwardRequest(req *peerv1.ForwardRenewalsRequest) (ops []table.Op, err
 	if err != nil {
 		return nil, err
 	}
+
 	for _, l := range req.GetLeases() {
 		ref := leases.Ref{Name: l.GetName(), Token: tokens.Token(l.GetToken())}
 		if err := ref.Validate(); err != nil {
@@ -77,6 +82,7 @@ func fromForwardRequest(req *peerv1.ForwardRenewalsRequest) (ops []table.Op, err
 		}
 		ops = append(ops, table.Op{Kind: table.KindRenew, Name: ref.Name, Session: session, Token: ref.Token})
 	}
+
 	for _, encoded := range req.GetReclaims() {
 		op, err := decodePeerOp(encoded)
 		if err != nil {

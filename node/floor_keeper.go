@@ -95,7 +95,8 @@ func (k *floorKeeper) saveLoop() {
 		}
 		err := identity.WriteFile(k.cfg.DataDir, registers.SnapshotFile, data)
 		if err == nil {
-			saved, epoch = data, root.Epoch
+			saved = data
+			epoch = root.Epoch
 		} else if !failed {
 			k.log.Warn("failed to save a copy of the arbiter's root register", "err", err)
 		}
@@ -118,7 +119,8 @@ func (k *floorKeeper) copyLoop() {
 				pulls.Go(func() { k.pull(address) })
 			}
 		}
-		if pulls.Wait(); !caughtUp {
+		pulls.Wait()
+		if !caughtUp {
 			k.driver.load() // the first read preceded these floors
 			caughtUp = true
 			close(k.caughtUp)

@@ -36,12 +36,14 @@ func (h *healthChecker) checkGrants(probe bool) error {
 	if err := h.cfg.TLS.Status().Err; err != nil { // no client can connect
 		return errs.Errorf(leases.ErrUnavailable, "%v", err)
 	}
+
 	err := h.lessors.checkLocal()
 	redirect, ok := errors.AsType[*leases.NotLeaderError](err)
 	g := h.local.raftGroup()
 	if !ok || redirect.Leader == "" || g == nil {
 		return err
 	}
+
 	_, id := g.Raft.LeaderWithID()
 	if e, _ := h.dir.Get(string(id)); h.dir.Recent(e.GrantingAt) {
 		return nil
@@ -59,19 +61,22 @@ func (e *env) security() *peerv1.Security {
 	if e.cfg.TLS == nil {
 		return nil
 	}
+
 	s := &peerv1.Security{
 		PolicyUnhealthy:    !e.cfg.Policy.Healthy(),
 		Revocations:        e.cfg.Policy.Revocations(),
 		PolicyRules:        e.cfg.Policy.Rules(),
 		ClientCertificates: e.clientCerts.proto(),
 	}
+
 	cert := e.certificate.Load()
 	if cert == nil {
 		return s
 	}
 
 	s.CertificateRefused = cert.ReloadErr != nil
-	s.TrustedCas, s.RootCa = cert.TrustedCAs, cert.RootCA
+	s.TrustedCas = cert.TrustedCAs
+	s.RootCa = cert.RootCA
 	if cert.Expiring {
 		s.CertificateExpiresUnixMs = cert.NotAfter.UnixMilli()
 	}
@@ -152,6 +157,7 @@ func (h *healthChecker) checkPromoted() error {
 	if root, known := h.driver.root(); g == nil || known && root.Mode == authority.Fallback {
 		return nil
 	}
+
 	server, in := g.Server(h.local.identity().ServerID())
 	if in && server.Suffrage != raft.Voter && raftgroup.Voters(g.Servers()) < MaxVoters {
 		return &leases.UnavailableError{Reason: h.cfg.Name + " is catching up and is not a voter yet"}

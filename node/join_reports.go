@@ -69,9 +69,11 @@ func (j *joinReports) receive(root authority.Root, reports map[string]joinReport
 			j.received[name] = r
 		}
 	}
+
 	maps.DeleteFunc(j.received, func(name string, r joinReport) bool {
 		return r.expires.Before(now) || root.Lists(name)
 	})
+
 	clear(reports)
 }
 
@@ -90,7 +92,8 @@ func (j *joinReports) update(change func(map[string]joinReport)) {
 			reports = map[string]joinReport{}
 		}
 		before := len(reports)
-		if change(reports); len(reports) == before {
+		change(reports)
+		if len(reports) == before {
 			return
 		}
 		data, _ := json.Marshal(reports) // it has only strings

@@ -35,6 +35,7 @@ func (j *joiner) bootstrapOrJoin() {
 		}
 		j.pause(j.cfg.ElectionTimeout / 4)
 	}
+
 	for joining := false; j.ctx.Err() == nil && !j.driver.inUse(); joining = true {
 		if j.local.inConfiguration(j.local.raftGroup()) {
 			if joining {
@@ -56,6 +57,7 @@ func (j *joiner) discoverOrBootstrap() error {
 			return err
 		}
 	}
+
 	others, failed := j.prober.probeSeeds()
 	for _, o := range others {
 		if cluster, err := parseID(o.GetCluster()); err == nil && !cluster.IsZero() {
@@ -115,17 +117,22 @@ func (j *joiner) enterCluster(cluster leases.ID, by *peerv1.HelloResponse) error
 	if err != nil || group.IsZero() {
 		group = cluster
 	}
+
 	var key proof.Key
 	if copy(key[:], by.GetProofKey()) != len(key) || key.IsZero() {
 		return fmt.Errorf("%s sent no proof key: run the same release on all members", by.GetSelf().GetName())
 	}
+
 	err = j.local.updateIdentity(func(self *identity.Identity) {
-		self.Cluster, self.Group, self.ProofKey = cluster, group, key
+		self.Cluster = cluster
+		self.Group = group
+		self.ProofKey = key
 		self.RaiseLevels(0, by.GetSelf().GetLevel())
 	})
 	if err != nil {
 		return err
 	}
+
 	j.prober.recordPeers(by)
 	return j.local.startGroup()
 }
@@ -136,6 +143,7 @@ func (j *joiner) join() error {
 	for _, o := range others {
 		j.prober.recordPeers(o)
 	}
+
 	leader := j.leaderAddress(others)
 	if leader == "" {
 		if len(failed) > 0 {
@@ -147,10 +155,12 @@ func (j *joiner) join() error {
 	if _, err := j.prober.hello(leader); err != nil {
 		return err
 	}
+
 	client, err := j.dir.Dial(leader)
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(j.ctx, 4*j.cfg.ElectionTimeout)
 	defer cancel()
 	self := j.local.identity()
@@ -194,12 +204,18 @@ func (j *joiner) enterGroup(cluster, group leases.ID, form bool) error {
 	} else {
 		j.setState("joining the Raft group recorded in the arbiter")
 	}
+
 	root, _ := j.driver.root()
 	key := j.lessors.proofKey()
 	err := j.local.updateIdentity(func(self *identity.Identity) {
 		next := self.Next()
-		next.Cluster, next.Group, next.StartCount, next.Members = cluster, group, 1, self.Members
-		next.HasArbiter, next.Discard, next.ProofKey = true, true, key
+		next.Cluster = cluster
+		next.Group = group
+		next.StartCount = 1
+		next.Members = self.Members
+		next.HasArbiter = true
+		next.Discard = true
+		next.ProofKey = key
 		next.Checkpoints = self.Checkpoints
 		next.RaiseLevels(self.AcceptedLevel, max(self.Level, root.Level))
 		if form {
@@ -210,6 +226,7 @@ func (j *joiner) enterGroup(cluster, group leases.ID, form bool) error {
 	if err != nil {
 		return err
 	}
+
 	j.dir.SetSelf(j.local.identity().ServerID())
 	j.syncer.Refresh() // a removed member must drop its checkpoints even if it rejoins immediately
 	if err := j.local.discardLog(); err != nil {

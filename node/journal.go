@@ -155,11 +155,13 @@ func (j *journal) recordGrantAt(l *leases.Lease, now clock.Instant) {
 	defer j.mu.Unlock()
 	g := &j.granted
 	if !g.limiter.allow(now, grantBurst) {
-		if g.suppressed++; g.suppressed == 1 {
+		g.suppressed++
+		if g.suppressed == 1 {
 			g.since = now
 		}
 		return
 	}
+
 	owner := l.Owner
 	g.next = append(g.next, Event{
 		Kind: EventGrant, Lease: l.Name, Token: uint64(l.Token), Epoch: l.Token.Epoch(), Owner: &owner,
@@ -204,6 +206,7 @@ func (j *journal) changes(history []authority.Transition) (events []Event) {
 				Event{Kind: EventAuthority, Epoch: c.Epoch, Mode: string(c.Mode), By: c.Node, Reason: string(c.Reason)})
 		}
 	}
+
 	newest := history[len(history)-1]
 	j.seen = &newest
 	return events

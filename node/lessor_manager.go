@@ -94,7 +94,9 @@ func (mgr *lessorManager) require() (*lessor.Lessor, error) {
 
 // notServing explains why this node is not serving, and names the leader if it is known.
 func (mgr *lessorManager) notServing() error {
-	g, state, fatal := mgr.local.raftGroup(), mgr.currentState(), mgr.fatalErr()
+	g := mgr.local.raftGroup()
+	state := mgr.currentState()
+	fatal := mgr.fatalErr()
 	switch {
 	case fatal != nil:
 		return errs.Errorf(leases.ErrUnavailable, "%s has stopped: %v", mgr.cfg.Name, fatal)
@@ -103,6 +105,7 @@ func (mgr *lessorManager) notServing() error {
 	case g == nil:
 		return &leases.UnavailableError{Reason: mgr.cfg.Name + " is " + state}
 	}
+
 	_, id := g.Raft.LeaderWithID()
 	leading := string(id) == mgr.local.identity().ServerID() || g.Raft.State() == raft.Leader
 	if mgr.driver.inUse() {
@@ -110,6 +113,7 @@ func (mgr *lessorManager) notServing() error {
 			return err
 		}
 	}
+
 	switch {
 	case id == "":
 		return fmt.Errorf("%w: %s has no leader", leases.ErrNoQuorum, mgr.cfg.Name)
@@ -130,7 +134,9 @@ func (mgr *lessorManager) checkLocal() (err error) {
 	if !mgr.driver.inUse() {
 		return nil
 	}
-	rootErr, writeErr := mgr.driver.err(), mgr.driver.writes.Err()
+
+	rootErr := mgr.driver.err()
+	writeErr := mgr.driver.writes.Err()
 	mgr.driver.view(func(m *authority.Machine, now clock.Instant) {
 		epoch, fallback := m.FallbackEpoch()
 		window, _ := m.Window(now, le.Term())

@@ -19,6 +19,7 @@ func (mgr *lessorManager) serveEpoch(epoch uint32) {
 	if !ok {
 		return
 	}
+
 	root, _ := a.root()
 	ctx, cancel := context.WithCancelCause(mgr.ctx)
 	defer cancel(nil)
@@ -118,6 +119,7 @@ func (mgr *lessorManager) serveWindow(ctx context.Context, r *leaderTerm, opened
 	}) != nil || !open {
 		return
 	}
+
 	le := mgr.newRaftLessor(r.group, r.term, w)
 	end := mgr.startLessor(ctx, le)
 	r.lessor.Store(le)
@@ -126,13 +128,15 @@ func (mgr *lessorManager) serveWindow(ctx context.Context, r *leaderTerm, opened
 		cancel(nil)
 		end()
 	}()
+
 	for ctx.Err() == nil {
 		var remaining time.Duration
 		var handingOver bool
 		var changed <-chan struct{}
 		a.view(func(m *authority.Machine, now clock.Instant) {
 			remaining = m.WindowSince(now, r.term, opened)
-			handingOver, changed = m.HandingOver(), a.changed
+			handingOver = m.HandingOver()
+			changed = a.changed
 		})
 		switch {
 		case handingOver: // let proposed ops finish

@@ -65,10 +65,12 @@ func (mgr *lessorManager) runTerm(g *group, term uint64) {
 		mgr.pause(mgr.cfg.ElectionTimeout / 2)
 		cancel(err)
 	}
+
 	<-ctx.Done()
 	if le := mgr.active(); le != nil && le.Term() == term {
 		mgr.deactivate(le)
 	}
+
 	cancel(nil)
 	running.Wait()
 	mgr.setState(stateTermEnded)
@@ -83,6 +85,7 @@ func (mgr *lessorManager) serve(ctx context.Context, g *group, term uint64, runn
 	if !g.Leads(term) {
 		return nil
 	}
+
 	proposer := mgr.proposer(g, term)
 	running.Go(func() { proposer.Run(ctx) })
 	if _, ok := mgr.local.adopted(); ok && mgr.driver == nil {
@@ -93,6 +96,7 @@ func (mgr *lessorManager) serve(ctx context.Context, g *group, term uint64, runn
 	} else if ok {
 		mgr.driver.enable()
 	}
+
 	var le *lessor.Lessor // without an arbiter, one lessor serves the whole term
 	if !mgr.driver.inUse() {
 		le = mgr.newRaftLessor(g, term, nil)
@@ -109,6 +113,7 @@ func (mgr *lessorManager) serve(ctx context.Context, g *group, term uint64, runn
 		running.Go(func() { mgr.serveWindows(ctx, g, term, proposer) })
 		return nil
 	}
+
 	le.Run(ctx, running)
 	mgr.activate(ctx, le)
 	return nil
@@ -150,11 +155,13 @@ func (mgr *lessorManager) completeBootstrap(ctx context.Context, g *group, propo
 			return fmt.Errorf("bootstrap: %w", err)
 		}
 	}
+
 	var initial int
 	var isNew bool
 	mgr.fsm.View(func(t *table.Table) {
 		initial, isNew = int(t.InitialVoters()), t.Revision() <= 1 && self.Recovered == nil
 	})
+
 	for isNew && raftgroup.Voters(g.Servers()) < initial/2+1 {
 		mgr.setState(fmt.Sprintf("leading, not serving yet: %d of %d initial members are voters, need %d",
 			raftgroup.Voters(g.Servers()), initial, initial/2+1))
@@ -171,6 +178,7 @@ func (mgr *lessorManager) completeRecovery(ctx context.Context, proposer *fsm.Pr
 	if recovered == nil {
 		return nil
 	}
+
 	var epoch uint32
 	mgr.fsm.View(func(t *table.Table) { epoch = t.Epoch() })
 	if epoch < recovered.Epoch {

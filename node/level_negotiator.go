@@ -24,21 +24,26 @@ type levelNegotiator struct {
 // that a leader does not accept a level while it adds a member that lacks it.
 func (ln *levelNegotiator) step(g *group) {
 	self := ln.local.identity()
-	supported, accepted, level := ln.build.MaxLevel, self.AcceptedLevel, self.Level
+	supported := ln.build.MaxLevel
+	accepted := self.AcceptedLevel
+	level := self.Level
 	ids := ln.memberIDs(g)
 	for _, id := range ids {
 		e, alive := ln.dir.Alive(id)
 		switch {
 		case id == self.ServerID():
 		case !alive: // it may return with any release
-			supported, accepted = 0, 0
+			supported = 0
+			accepted = 0
 		default:
 			supported, accepted, level = min(supported, e.MaxLevel), min(accepted, e.AcceptedLevel), max(level, e.Level)
 		}
 	}
 	if ids[self.Name] != self.ServerID() || !ln.local.inConfiguration(g) { // the list may be incomplete
-		supported, accepted = 0, 0
+		supported = 0
+		accepted = 0
 	}
+
 	ln.agreed.Store(max(ln.agreed.Load(), accepted))
 	// Members without a disk forget what they accepted, so the root register must have the level first.
 	if root, _ := ln.driver.root(); ln.driver.inUse() {
@@ -49,6 +54,7 @@ func (ln *levelNegotiator) step(g *group) {
 	if level > ln.build.MaxLevel || level == self.Level && supported <= self.AcceptedLevel {
 		return // the prober stops a member that lacks the level
 	}
+
 	err := ln.local.updateIdentity(func(self *identity.Identity) { self.RaiseLevels(supported, level) })
 	if err != nil {
 		ln.log.Warn("failed to save the feature level", "err", err)

@@ -64,7 +64,8 @@ func (lc *linkChecker) recordRejection(address string) {
 // admit records a message from a member. If that must be ignored, it returns an error that matches leases.ErrInvalid.
 func (lc *linkChecker) admit(id string) error {
 	l := lc.link(id)
-	if l.received.Store(int64(lc.clock.Now())); l.ignored.Load() {
+	l.received.Store(int64(lc.clock.Now()))
+	if l.ignored.Load() {
 		const format = "%s cannot connect to %s; check its address, load balancer and firewall"
 		return errs.Errorf(leases.ErrInvalid, format, lc.cfg.Name, identity.NameOf(id))
 	}
@@ -119,7 +120,8 @@ func (lc *linkChecker) run() {
 
 func (lc *linkChecker) check(servers []raft.Server) {
 	for id, v := range lc.links.Range {
-		id, l := id.(string), v.(*link)
+		id := id.(string)
+		l := v.(*link)
 		switch e, known := lc.dir.Get(id); {
 		case !known:
 			l.ignored.Store(false)
@@ -155,7 +157,8 @@ func (lc *linkChecker) servesWithout(id string, servers []raft.Server) bool {
 	if lc.driver.inUse() {
 		return lc.driver.arbiterUsable()
 	}
-	self, responding := lc.local.identity().ServerID(), 0
+	self := lc.local.identity().ServerID()
+	responding := 0
 	for _, s := range servers {
 		other := string(s.ID)
 		if s.Suffrage == raft.Voter && other != id && (other == self || lc.recent(&lc.link(other).responded)) {
@@ -177,7 +180,8 @@ func (lc *linkChecker) verify(l *link, e directory.Peer) {
 			probe.Go(lc.driver.probe)
 		}
 		timely, err = lc.dial(e, respondBy)
-		if probe.Wait(); !lc.seemsOneWay(l) ||
+		probe.Wait()
+		if !lc.seemsOneWay(l) ||
 			lc.driver.inUse() && !lc.driver.writes.Succeeded(time.Since(began)+lc.cfg.ElectionTimeout/2) {
 			return
 		}

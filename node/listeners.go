@@ -184,6 +184,7 @@ func (ls *listeners) listen(ctx context.Context) error {
 			return errors.Join(err, listener.Close())
 		}
 	}
+
 	config := server.Config{
 		Listener:      ls.gate.Listener(listener),
 		TLS:           ls.cfg.TLS,
@@ -210,6 +211,7 @@ func (ls *listeners) listen(ctx context.Context) error {
 	if ls.cfg.TLS != nil {
 		config.Admin = ls.admin
 	}
+
 	ls.server = server.New(config)
 	ls.server.Start()
 	return nil
@@ -229,6 +231,7 @@ func (ls *listeners) listenAdmin() error {
 	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return fmt.Errorf("admin socket: %w", err)
 	}
+
 	listener, err := (&net.ListenConfig{}).Listen(ls.ctx, "unix", path)
 	if err != nil {
 		return fmt.Errorf("admin socket: %w (the path must not exceed 107 bytes)", err)
@@ -236,6 +239,7 @@ func (ls *listeners) listenAdmin() error {
 	if err := os.Chmod(path, 0o600); err != nil {
 		return errors.Join(fmt.Errorf("admin socket: %w", err), listener.Close())
 	}
+
 	ls.socket = server.NewGRPC(ls.log,
 		grpc.MaxRecvMsgSize(1<<16),
 		grpc.ChainUnaryInterceptor(func(
@@ -249,6 +253,7 @@ func (ls *listeners) listenAdmin() error {
 		}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),
 	)
+
 	adminv1.RegisterAdminServer(ls.socket, ls.admin)
 	coorddv1.RegisterCoorddServer(ls.socket, clusterIDServer{local: ls.local})
 	ls.loops.Go(func() {
@@ -282,6 +287,7 @@ func (ls *listeners) listenHTTP(ctx context.Context) (err error) {
 		Backend: admission.Queued(ls.router, ls.router.recovery), TryRenew: ls.router.tryRenew,
 		Status: ls.reporter.statusAnywhere, RenewInterval: ls.backend.renewals.remoteInterval, Log: ls.log,
 	})
+
 	ls.handler.enable(ls.withMonitoring(gateway.Config{Cluster: ls.service, Runs: ls.service.Runs(ls.runs)}))
 
 	if ls.cfg.MetricsListen != "" {
@@ -292,14 +298,17 @@ func (ls *listeners) listenHTTP(ctx context.Context) (err error) {
 	if ls.cfg.HTTP == "" {
 		return nil
 	}
+
 	config := gateway.Config{
 		Cluster: ls.service, Checkpoints: ls.service.Checkpoints(ls.syncer.Checkpoints()),
 		Topics: ls.service.Topics(ls.syncer.Topics()), Runs: ls.service.Runs(ls.runs), Member: ls.cfg.Name,
 		ClusterID: func() leases.ID { return ls.local.identity().Cluster }, Audit: ls.journal.recordControl,
 	}
 	if ls.cfg.TLS != nil {
-		config.TLS, config.Authorizer = cmp.Or(ls.cfg.TLS.Server, new(tls.Config)), ls.authorizer // never plaintext
+		config.TLS = cmp.Or(ls.cfg.TLS.Server, new(tls.Config))
+		config.Authorizer = ls.authorizer // never plaintext
 	}
+
 	ls.httpAddress, err = ls.startGateway(ctx, ls.cfg.HTTP, config)
 	return err
 }

@@ -29,6 +29,7 @@ func (b *localBackend) Open(
 	if session.IsZero() {
 		return nil, &leases.InvalidError{Field: "session", Value: "none", Want: "16 random bytes"}
 	}
+
 	quota := server.CallerOf(ctx).Quota
 	if domain == "" {
 		le, err := b.lessors.require()
@@ -40,6 +41,7 @@ func (b *localBackend) Open(
 	if err := leases.ValidateDomain(domain); err != nil {
 		return nil, err
 	}
+
 	d, err := b.domains.Take(ctx, domain, quota(domain))
 	if err != nil {
 		return nil, err
@@ -75,6 +77,7 @@ func read[T any](
 	if invalid != nil {
 		return none, invalid
 	}
+
 	le, err := b.lessorFor(ctx, name)
 	switch {
 	case err != nil:
@@ -143,10 +146,12 @@ func (b *localBackend) Watch(
 	if err := leases.ValidatePart("prefix", prefix); err != nil {
 		return err
 	}
+
 	watch := b.watches.watchTable
 	if leases.DomainOf(prefix) != "" {
 		watch = b.domains.Watch
 	}
+
 	b.metrics.watchers.Inc()
 	defer b.metrics.watchers.Dec()
 	err := watch(ctx, prefix, from, on)

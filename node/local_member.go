@@ -45,6 +45,7 @@ func (lm *localMember) loadIdentity() error {
 	if err := lm.openDataDir(); err != nil {
 		return err
 	}
+
 	self, known, err := lm.identities.Load()
 	if err != nil {
 		return err
@@ -64,14 +65,17 @@ func (lm *localMember) loadIdentity() error {
 	if err := checkFiles(lm.cfg.DataDir, &self); err != nil {
 		return err
 	}
+
 	self.StartCount++
 	if known {
 		if err := lm.identities.Save(self); err != nil {
 			return err
 		}
 	}
+
 	lm.mu.Lock()
-	lm.self, lm.firstStart = self, !known
+	lm.self = self
+	lm.firstStart = !known
 	lm.mu.Unlock()
 	lm.dir.SetSelf(self.ServerID())
 	for _, m := range self.Members {
@@ -92,7 +96,8 @@ func (lm *localMember) openDataDir() error {
 		if err != nil {
 			return err
 		}
-		lm.identities, lm.dirLock = dataDir, dataDir
+		lm.identities = dataDir
+		lm.dirLock = dataDir
 	}
 	return nil
 }

@@ -24,6 +24,7 @@ func (lm *localMember) startGroup() error {
 	if err != nil {
 		return err
 	}
+
 	started, err := raftgroup.Start(lm.ctx, raftgroup.Config{
 		ServerID: self.ServerID(), Bootstrap: self.Bootstrapping, ElectionTimeout: lm.cfg.ElectionTimeout,
 		FSM: measuredFSM{lm.fsm, lm.metrics}, Storage: storage, ListenerClosed: lm.raftEnded,
@@ -35,6 +36,7 @@ func (lm *localMember) startGroup() error {
 	if err != nil {
 		return err
 	}
+
 	g := &group{Group: started}
 	g.joined.Store(g.Raft.LastIndex() > 0) // only members receive the log
 	if self.Bootstrapping {                // from now on, a restart must keep the log
@@ -42,17 +44,20 @@ func (lm *localMember) startGroup() error {
 			return errors.Join(err, g.Close(lm.ctx))
 		}
 	}
+
 	lm.mu.Lock()
 	ended := lm.ctx.Err() // Close and fail cancel ctx before they read the group
 	if ended == nil {
 		lm.group = g
 	}
+
 	lm.mu.Unlock()
 	if ended != nil {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(lm.ctx), 5*time.Second)
 		defer cancel()
 		return errors.Join(leases.ErrClosed, g.Close(ctx), g.CloseConns(ctx))
 	}
+
 	g.running.Add(len(lm.groupLoops))
 	for _, loop := range lm.groupLoops {
 		lm.loops.Go(func() { defer g.running.Done(); loop(g) })
@@ -124,19 +129,23 @@ func (lm *localMember) readLog(cluster leases.ID, serverID string) (survey.Respo
 func (lm *localMember) leaveGroup() error {
 	lm.mu.Lock()
 	if lm.group != nil {
-		lm.leaving, lm.group = lm.group, nil
+		lm.leaving = lm.group
+		lm.group = nil
 	}
+
 	g := lm.leaving
 	lm.mu.Unlock()
 	if g == nil {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(lm.ctx, 10*time.Second)
 	defer cancel()
 	if err := errors.Join(g.Close(ctx), g.CloseConns(ctx),
 		await.Group(ctx, &g.running, "Raft group tasks")); err != nil {
 		return err
 	}
+
 	lm.mu.Lock()
 	defer lm.mu.Unlock()
 	lm.leaving = nil
@@ -155,5 +164,8 @@ func (lm *localMember) discardLog() error {
 		return fmt.Errorf("discard the previous log: %w", err)
 	}
 	lm.fsm.Reset()
-	return lm.updateIdentity(func(self *identity.Identity) { self.Discard, self.Log = false, identity.FileVersion{} })
+	return lm.updateIdentity(func(self *identity.Identity) {
+		self.Discard = false
+		self.Log = identity.FileVersion{}
+	})
 }

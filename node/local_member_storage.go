@@ -34,10 +34,12 @@ func (lm *localMember) openStorage() (boltstore.Storage, error) {
 	case lm.cfg.InMemory:
 		return boltstore.Memory(), nil
 	}
+
 	storage, err := boltstore.Open(lm.cfg.DataDir)
 	if err != nil {
 		return storage, err
 	}
+
 	version, err := boltfile.Version(filepath.Join(lm.cfg.DataDir, identity.LogFile), lm.identity().Log)
 	if err == nil {
 		err = lm.updateIdentity(func(self *identity.Identity) { self.Log = version })
@@ -84,10 +86,12 @@ func (lm *localMember) restoreCheckpoints(into *statesync.Syncer) error {
 			return err
 		}
 	}
+
 	file, content, err := savefile.Open(lm.cfg.DataDir)
 	if err != nil {
 		return err
 	}
+
 	into.Restore(file, content)
 	version, err := boltfile.Version(filepath.Join(lm.cfg.DataDir, savefile.Name), identity.FileVersion{})
 	lm.mu.Lock()

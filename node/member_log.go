@@ -28,6 +28,7 @@ func (l *memberLog) update(g *group, dir *directory.Directory, probed map[string
 			l.log.Info("member is reachable again", "member", name)
 		}
 	}
+
 	for _, s := range g.Servers() {
 		name := identity.NameOf(string(s.ID))
 		e, ok := dir.Get(string(s.ID))
@@ -36,6 +37,7 @@ func (l *memberLog) update(g *group, dir *directory.Directory, probed map[string
 			l.log.Warn("member is unreachable", "member", name, "site", e.Site, "address", e.Address)
 		}
 	}
+
 	_, leader := g.Raft.LeaderWithID()
 	switch leader {
 	case l.leader:
@@ -44,5 +46,6 @@ func (l *memberLog) update(g *group, dir *directory.Directory, probed map[string
 	default:
 		l.log.Info("new Raft leader", "leader", identity.NameOf(string(leader)), "term", g.Raft.CurrentTerm())
 	}
+
 	l.leader = leader
 }

@@ -47,6 +47,7 @@ func (ms *membership) remove(ctx context.Context, g *group, name string, force b
 	if !force {
 		ms.prober.awaitSilence(ctx, name)
 	}
+
 	ms.changing <- struct{}{}
 	defer func() { <-ms.changing }()
 	server, err := g.ServerByName(name)
@@ -61,6 +62,7 @@ func (ms *membership) remove(ctx context.Context, g *group, name string, force b
 	if err != nil {
 		return "", err
 	}
+
 	id := string(server.ID)
 	if id == ms.local.identity().ServerID() {
 		return "", errs.Errorf(leases.ErrInvalid, "cannot remove leader %q: run coordd transfer-leadership first", name)
@@ -75,10 +77,12 @@ func (ms *membership) remove(ctx context.Context, g *group, name string, force b
 			"cannot remove %q: only %d of the %d remaining voters are reachable, need %d; "+
 				"restart or remove the unreachable ones first", name, reachable, all, all/2+1)
 	}
+
 	ms.log.Info("removing member", "member", id, "force", force)
 	if err := ms.removeServer(ctx, g, server); err != nil {
 		return "", err
 	}
+
 	ms.removed.add(id)
 	if !ms.canRecordRemoval() {
 		return id, nil
@@ -165,7 +169,8 @@ func (ms *membership) quorumWithout(g *group, excluded raft.ServerID) (reachable
 
 // transferLeadership makes another voter the leader and returns its name.
 func (ms *membership) transferLeadership(ctx context.Context, g *group, to string) (string, error) {
-	self, term := ms.local.identity().ServerID(), g.Raft.CurrentTerm()
+	self := ms.local.identity().ServerID()
+	term := g.Raft.CurrentTerm()
 	var failed error
 	if to == "" {
 		if raftgroup.Voters(g.Servers()) < 2 {
@@ -201,6 +206,7 @@ func (ms *membership) transferLeadership(ctx context.Context, g *group, to strin
 	} else if failed != nil {
 		return "", errs.Errorf(leases.ErrUnavailable, "cannot transfer leadership: %v", failed)
 	}
+
 	for ctx.Err() == nil && ms.ctx.Err() == nil {
 		_, id := g.Raft.LeaderWithID()
 		name := identity.NameOf(string(id))
@@ -231,7 +237,8 @@ func (ms *membership) run() {
 	caughtUp := map[raft.ServerID]uint64{} // commit index at each non-voter's previous probe
 	changes := memberLog{log: ms.log}
 	for ms.ctx.Err() == nil {
-		began, pause := ms.clock.Now(), ms.cfg.ElectionTimeout
+		began := ms.clock.Now()
+		pause := ms.cfg.ElectionTimeout
 		if g := ms.local.raftGroup(); g != nil {
 			commit := g.Raft.CommitIndex()
 			changes.update(g, ms.dir, ms.prober.probeMembers(g))
@@ -266,6 +273,7 @@ func (ms *membership) promote(g *group, target map[raft.ServerID]uint64, commit 
 		clear(target)
 		return
 	}
+
 	servers := g.Servers()
 	free := MaxVoters - raftgroup.Voters(servers)
 	for _, s := range servers {
@@ -315,6 +323,7 @@ func (ms *membership) addMember(ctx context.Context, g *group, req *peerv1.JoinR
 			"%s supports feature levels up to %d, but this cluster needs %d; upgrade it first",
 			joiner.GetName(), joiner.GetMaxLevel(), level)
 	}
+
 	for _, s := range g.Servers() {
 		if s.ID == id {
 			ms.dir.RecordContact(joiner, nil)
@@ -345,6 +354,7 @@ func (ms *membership) addMember(ctx context.Context, g *group, req *peerv1.JoinR
 		return false, errs.Advise(&leases.ExhaustedError{Resource: "cluster members", Limit: MaxMembers},
 			"remove dead members first")
 	}
+
 	ms.dir.RecordContact(joiner, nil)
 
 	if err := ms.quorum.checkBeforeChange(ctx, g, id); err != nil {
@@ -359,6 +369,7 @@ func (ms *membership) awaitConfigChange(ctx context.Context, f raft.IndexFuture)
 	if ms.driver.inUse() {
 		defer ms.driver.notify() // see stabilizeVoters
 	}
+
 	switch err := await.Future(ctx, f); {
 	case err == nil:
 		return nil

@@ -74,6 +74,7 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 	m.watchers = prometheus.NewGauge(prometheus.GaugeOpts{
 		Namespace: "coordd", Name: "watchers", Help: "Active watches on this node.",
 	})
+
 	m.dropped = m.all.Counter("watchers_dropped_total",
 		"Watches ended because the changes they needed were no longer retained.")
 	m.all = append(m.all, m.watchers)
@@ -252,10 +253,12 @@ func (m *nodeMetrics) Collect(to chan<- prometheus.Metric) {
 	for _, c := range m.all {
 		c.Collect(to)
 	}
+
 	s := m.status()
 	for _, g := range statusMetrics {
 		to <- prometheus.MustNewConstMetric(g.desc, g.kind, g.value(s))
 	}
+
 	for _, c := range s.Expiring {
 		expires := float64(c.Expires.Unix())
 		to <- prometheus.MustNewConstMetric(expiringCertificate, prometheus.GaugeValue, expires, c.Kind, c.Name)
@@ -286,7 +289,8 @@ func collectStores(to chan<- prometheus.Metric, stores []arbiter.Health) {
 			continue
 		}
 		name := strings.ToValidUTF8(s.Store, "?")
-		if seen[name]++; seen[name] > 1 { // a repeated label would fail the whole scrape
+		seen[name]++
+		if seen[name] > 1 { // a repeated label would fail the whole scrape
 			name = fmt.Sprintf("%s (%d)", name, seen[name])
 		}
 		to <- prometheus.MustNewConstMetric(storeReachable, prometheus.GaugeValue, boolValue(s.Reachable), name)

@@ -58,6 +58,7 @@ func New(cfg Config) (*Node, error) {
 	if cfg.Network == nil {
 		cfg.Network = transport.TCP()
 	}
+
 	log, flushLog := logqueue.Wrap(cfg.Log)
 	e := &env{cfg: cfg, log: log.With("node", cfg.Name), clock: cfg.Clock, fatal: make(chan struct{}), state: stateNew}
 	e.build = cmp.Or(cfg.hooks.Build, version.Current())
@@ -90,10 +91,12 @@ func (n *Node) start(ctx context.Context) error {
 	if err := n.local.restoreCheckpoints(n.syncer); err != nil {
 		return err
 	}
+
 	n.floors.load()
 	if err := n.listeners.open(ctx); err != nil {
 		return err
 	}
+
 	self := n.local.identity()
 	// With Join set, the other members may belong to a cluster that has not adopted the arbiter.
 	useArbiter := n.driver != nil && (self.HasArbiter || self.Cluster.IsZero() && len(n.cfg.Join) == 0)
@@ -112,6 +115,7 @@ func (n *Node) start(ctx context.Context) error {
 			return err
 		}
 	}
+
 	n.loops.Go(func() { n.local.dispatchRaft(checkedListener{n.listeners.server.Raft(), n.links}) })
 	if useArbiter {
 		n.driver.enable()
@@ -121,11 +125,13 @@ func (n *Node) start(ctx context.Context) error {
 			n.loops.Go(n.driver.awaitAdoption)
 		}
 	}
+
 	n.loops.Go(n.members.run)
 	if n.cfg.Ephemeral {
 		n.loops.Go(n.reconciler.run)
 		n.loops.Go(n.syncMembers.followRoot)
 	}
+
 	n.loops.Go(n.links.run)
 	n.loops.Go(n.certificates.run)
 	n.loops.Go(n.certificates.trackClients)
@@ -133,6 +139,7 @@ func (n *Node) start(ctx context.Context) error {
 	if dir, onDisk := n.local.identities.(*identity.Dir); onDisk {
 		n.loops.Go(dataDirWatcher{n.env, func() error { return dir.Touch(n.local.identity()) }}.run)
 	}
+
 	n.loops.Go(func() { n.cfg.Policy.Run(n.ctx, n.log) })
 	n.syncer.Run(&n.loops)
 	n.loops.Go(func() {
@@ -237,6 +244,7 @@ func (n *Node) release(ctx context.Context) error {
 	if n.cfg.Metrics != nil {
 		n.cfg.Metrics.Unregister(n.metrics)
 	}
+
 	g := n.local.lastGroup()
 	errs = append(errs, n.dir.StopForwarding(), n.listeners.closeOperatorListeners(ctx))
 	if g != nil {
@@ -248,6 +256,7 @@ func (n *Node) release(ctx context.Context) error {
 	if g != nil {
 		errs = append(errs, g.CloseConns(ctx))
 	}
+
 	errs = append(errs, n.domains.Close(ctx), n.syncer.Close(ctx))
 	errs = append(errs, await.Group(ctx, &n.loops, "background tasks"))
 	errs = append(errs, n.syncer.CloseFile())

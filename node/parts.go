@@ -67,6 +67,7 @@ func newParts(e *env) parts {
 		cluster: new(domainCluster), syncMembers: new(syncMembership), tokens: new(tokenVerifier),
 		journal: new(journal), levels: new(levelNegotiator), floors: new(floorKeeper), links: new(linkChecker),
 	}
+
 	connections := maxConnections()
 	e.gate = admission.NewGate(min(admission.MaxUnauthenticated, connections), e.cfg.checkPeerCertificate, e.log)
 	e.gate.Total = connections
@@ -76,6 +77,7 @@ func newParts(e *env) parts {
 	if e.cfg.CPUs > 0 {
 		e.gate.LimitCPU(e.cpus.Available, admission.CPUUsed)
 	}
+
 	e.gate.Secret = func() []byte {
 		if self := p.local.identity(); !self.Cluster.IsZero() {
 			return self.ProofKey[:]
@@ -84,16 +86,19 @@ func newParts(e *env) parts {
 	}
 	if e.cfg.TLS != nil {
 		p.authorizer = server.NewAuthorizer(e.cfg.Policy, e.log)
-		e.cfg.Network, e.gate.Certified = gatedNetwork{e.cfg.Network, e.gate}, p.authorizer.Certified
+		e.cfg.Network = gatedNetwork{e.cfg.Network, e.gate}
+		e.gate.Certified = p.authorizer.Certified
 		e.gate.OnCertified = e.clientCerts.observe
 	}
 	if e.cfg.Arbiter != nil {
 		p.driver = new(authorityDriver)
 	}
+
 	e.fsm, e.metrics = fsm.New(e.cfg.hooks.Rules, p.local.fail), newMetrics(e.clock, e.log, p.reporter.sharedStatus)
 	p.dir = directory.New(directory.Config{
 		ProbeInterval: e.cfg.ElectionTimeout, TLS: e.cfg.TLS, Network: e.cfg.Network, Clock: e.clock, Log: e.log,
 	})
+
 	e.gate.Clients.Capacity = func(here int) admission.Capacity {
 		var loads []admission.PeerLoad
 		for _, peer := range p.dir.Reachable() {
@@ -104,6 +109,7 @@ func newParts(e *env) parts {
 		}
 		return admission.ClusterCapacity(e.cfg.size(), e.cpus.Available(), here, loads)
 	}
+
 	e.gate.Clients.OnRefusal = func() { e.metrics.lessor.CountAcquire(leases.ErrExhausted) }
 	p.timeOfDay = &clusterClock{env: e, dir: p.dir, driver: p.driver}
 	p.syncMembers.local = p.local // statesync.New reads the identity
@@ -119,21 +125,25 @@ func (p *parts) connect(e *env) {
 		env: e, dir: p.dir, raftEnded: make(chan struct{}),
 		groupLoops: []func(*group){p.lessors.leadershipLoop, p.watches.monitorLeader},
 	}
+
 	*p.lessors = lessorManager{env: e, local: p.local, driver: p.driver, quorum: p.quorum, journal: p.journal}
 	*p.quorum = quorumChecker{env: e, dir: p.dir, local: p.local}
 	*p.backend = localBackend{
 		env: e, local: p.local, driver: p.driver, lessors: p.lessors, watches: p.watches, domains: p.domains,
 		renewals: &renewalAdvisor{env: e, driver: p.driver},
 	}
+
 	*p.router = router{env: e, dir: p.dir, lessors: p.lessors, backend: p.backend}
 	*p.watches = watchMonitor{env: e, dir: p.dir, local: p.local, lessors: p.lessors}
 	*p.prober = prober{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, syncer: p.syncer, links: p.links, processID: newNonce(),
 	}
+
 	*p.links = linkChecker{env: e, dir: p.dir, local: p.local, driver: p.driver}
 	*p.joiner = joiner{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
 	}
+
 	p.joinReports = &joinReports{env: e, local: p.local, driver: p.driver, received: map[string]joinReport{}}
 	*p.levels = levelNegotiator{env: e, dir: p.dir, local: p.local, driver: p.driver}
 	*p.members = membership{
@@ -141,6 +151,7 @@ func (p *parts) connect(e *env) {
 		reporter: p.reporter, levels: p.levels, timeOfDay: p.timeOfDay,
 		changing: make(chan struct{}, 1),
 	}
+
 	p.reconciler = &reconciler{
 		env:     e,
 		dir:     p.dir,
@@ -149,51 +160,63 @@ func (p *parts) connect(e *env) {
 		prober:  p.prober,
 		members: p.members,
 	}
+
 	p.leaver = &leaver{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, reconciler: p.reconciler,
 		authority: p.authority,
 	}
+
 	*p.reporter = reporter{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, lessors: p.lessors,
 		backend: p.backend, runs: p.runs, prober: p.prober, timeOfDay: p.timeOfDay, joins: p.joinReports,
 		router: p.router, syncer: p.syncer, domains: p.domains, health: p.health, authorizer: p.authorizer,
 	}
+
 	*p.health = healthChecker{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors, syncer: p.syncer,
 	}
+
 	p.certificates = &certificateWatcher{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, domains: p.domains, timeOfDay: p.timeOfDay,
 	}
+
 	*p.listeners = listeners{
 		env: e, local: p.local, links: p.links, backend: p.backend, router: p.router, syncer: p.syncer, runs: p.runs,
 		health: p.health, reporter: p.reporter, admin: p.admin, peers: p.peers, authorizer: p.authorizer,
 		journal: p.journal,
 	}
+
 	*p.authority = authorityAdmin{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, lessors: p.lessors,
 		reporter: p.reporter,
 		raising:  make(chan struct{}, 1),
 	}
+
 	*p.admin = adminServer{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, members: p.members,
 		lessors: p.lessors, backend: p.backend, authority: p.authority,
 	}
+
 	*p.peers = peerServer{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, prober: p.prober, members: p.members,
 		lessors: p.lessors, syncer: p.syncer, domains: p.domains, admin: p.admin, floors: p.floors, links: p.links,
 		timeOfDay: p.timeOfDay,
 	}
+
 	*p.cluster = domainCluster{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, lessors: p.lessors, router: p.router, tokens: p.tokens,
 		prober: p.prober,
 	}
+
 	*p.syncMembers = syncMembership{env: e, dir: p.dir, local: p.local, driver: p.driver, syncer: p.syncer}
 	*p.tokens = tokenVerifier{
 		env: e, driver: p.driver, lessors: p.lessors, router: p.router, syncer: p.syncer,
 	}
+
 	*p.journal = journal{
 		env: e, driver: p.driver, syncer: p.syncer, lastStale: map[string]clock.Instant{},
 	}
+
 	*p.floors = floorKeeper{env: e, dir: p.dir, local: p.local, driver: p.driver, caughtUp: make(chan struct{})}
 	if p.driver != nil {
 		*p.driver = authorityDriver{
@@ -233,6 +256,7 @@ func (p *parts) newRunStore(e *env) *runstore.Store {
 		}
 		return p.driver.runArbiter()
 	}
+
 	recovery := func(ctx context.Context) (runstore.Recovery, error) {
 		if err := p.floors.await(ctx); err != nil { // the root's floor reveals a restored store
 			return runstore.Recovery{}, err

@@ -53,6 +53,7 @@ func (p *peerServer) Admin(ctx context.Context, req *peerv1.AdminRequest) (*peer
 	if err := validateForwarded(req); err != nil {
 		return nil, err
 	}
+
 	by := req.GetForwardedBy()
 	if leases.DomainOf(req.GetBreak().GetName()) == "" { // a delegate need not lead, or be in the same Raft group
 		g := p.local.leadingGroup()
@@ -78,6 +79,7 @@ func validateForwarded(req *peerv1.AdminRequest) error {
 			operations++
 		}
 	}
+
 	switch {
 	case operations > 1:
 		return errs.Errorf(leases.ErrInvalid, "the admin request has several operations; send one at a time")
@@ -98,6 +100,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 	if err := validateNode(req.GetSelf()); err != nil {
 		return nil, err
 	}
+
 	cluster, err := parseID(req.GetCluster())
 	if err != nil {
 		return nil, err
@@ -111,6 +114,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 			p.dir.RecordContact(req.GetSelf(), nil)
 		}
 	}
+
 	resp := &peerv1.HelloResponse{
 		Self:               p.prober.nodeInfo(),
 		Cluster:            idBytes(self.Cluster),
@@ -133,6 +137,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 	if cluster == self.Cluster {
 		p.dir.ObserveProcesses(p.prober.nodeInfo(), req.GetSelf())
 	}
+
 	resp.AcceptingEpoch, resp.Duplicates, resp.Domains = p.lessors.acceptingEpoch(), p.dir.Duplicates(),
 		ownDomains(p.domains)
 	resp.DomainQuotas = fullestDomainQuotas(p.domains, p.cfg.Policy)
@@ -190,6 +195,7 @@ func (p *peerServer) Promise(_ context.Context, req *peerv1.PromiseRequest) (*pe
 		req.GetServerId() != p.local.identity().ServerID() {
 		return resp, err
 	}
+
 	promise := authority.Promise{
 		Cluster: cluster, Group: group, Epoch: req.GetEpoch(), Term: req.GetTerm(),
 		Seq: arbiter.Version(req.GetSequence()), Nonce: req.GetNonce(),
@@ -199,6 +205,7 @@ func (p *peerServer) Promise(_ context.Context, req *peerv1.PromiseRequest) (*pe
 			Seq: arbiter.Version(in.GetSequence()), Nodes: in.GetNodes(), Voters: in.GetVoters(),
 		}
 	}
+
 	resp.Promised, resp.ReachesArbiter = p.driver.promise(promise)
 	return resp, nil
 }
@@ -209,10 +216,12 @@ func (p *peerServer) Join(ctx context.Context, req *peerv1.JoinRequest) (*peerv1
 	if err := validateNode(req.GetSelf()); err != nil {
 		return nil, err
 	}
+
 	cluster, err := parseID(req.GetCluster())
 	if err != nil {
 		return nil, err
 	}
+
 	self, g := p.local.identityAndGroup()
 	if g == nil {
 		return nil, &leases.UnavailableError{Reason: self.Name + " has not joined a cluster yet"}
@@ -229,6 +238,7 @@ func (p *peerServer) Join(ctx context.Context, req *peerv1.JoinRequest) (*peerv1
 	if self.Recovered != nil { // another leader would skip the remaining recovery steps
 		return nil, &leases.UnavailableError{Reason: self.Name + " accepts no new members until its recovery completes"}
 	}
+
 	p.members.changing <- struct{}{}
 	defer func() { <-p.members.changing }()
 	voter, err := p.members.addMember(ctx, g, req)
@@ -278,14 +288,17 @@ func (p *peerServer) ForwardRenewals(
 	if !p.driver.inUse() {
 		return nil, errNoArbiter()
 	}
+
 	shards := p.driver.shards.Load()
 	if shards == nil {
 		return nil, &leases.UnavailableError{Reason: p.cfg.Name + " is not serving in fallback mode"}
 	}
+
 	ops, err := fromForwardRequest(req)
 	if err != nil {
 		return nil, err
 	}
+
 	renewed, err := shards.ExtendForPeer(ctx, ops)
 	return &peerv1.ForwardRenewalsResponse{
 		Renewed: renewed, ArbiterRoundTripUs: uint32(shards.RoundTrip().Microseconds()),
@@ -310,10 +323,12 @@ func (p *peerServer) Delegate(ctx context.Context, req *peerv1.DelegateRequest) 
 	if err := p.verifyCluster(req.GetCluster()); err != nil {
 		return nil, err
 	}
+
 	op, err := decodePeerOp(req.GetOp())
 	if err != nil {
 		return nil, err
 	}
+
 	le, err := p.lessors.require()
 	if redirect, ok := errors.AsType[*leases.NotLeaderError](err); ok && redirect.Leader != "" && !req.GetForwarded() {
 		// The delegate may be cut off from the leader only.
@@ -327,6 +342,7 @@ func (p *peerServer) Delegate(ctx context.Context, req *peerv1.DelegateRequest) 
 	} else if err != nil {
 		return nil, err
 	}
+
 	var proof leases.Proof
 	copy(proof[:], req.GetProof())
 	r := le.ServeDelegate(ctx, op, proof)
@@ -350,6 +366,7 @@ func (p *peerServer) TakeDomain(stream peerv1.Peer_TakeDomainServer) error {
 	if err != nil {
 		return err
 	}
+
 	h := domains.Handover{
 		Ref: leases.Ref{Name: first.GetDomain(), Token: tokens.Token(first.GetToken())},
 		TTL: time.Duration(first.GetTtlMs()) * time.Millisecond,
@@ -359,6 +376,7 @@ func (p *peerServer) TakeDomain(stream peerv1.Peer_TakeDomainServer) error {
 		h.Validate()); err != nil {
 		return err
 	}
+
 	for len(h.Leases) < min(int(first.GetCount()), table.MaxDomainLeases) {
 		next, err := stream.Recv()
 		if err != nil { // a partial list would free names that are still held

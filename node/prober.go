@@ -91,17 +91,20 @@ func (pr *prober) probeMembers(g *group) map[string]bool {
 			addresses[a] = true
 		}
 	}
+
 	root, _ := pr.driver.root()
 	for _, m := range root.Members { // include other Raft groups, and other processes with this name
 		if m.Address != pr.cfg.Advertise {
 			addresses[m.Address] = true
 		}
 	}
+
 	for _, s := range g.Servers() {
 		if e, ok := pr.dir.Get(string(s.ID)); ok {
 			addresses[e.Address] = true
 		}
 	}
+
 	var probes sync.WaitGroup
 	for a := range addresses {
 		probes.Go(func() {
@@ -119,6 +122,7 @@ func (pr *prober) probeMembers(g *group) map[string]bool {
 			}
 		})
 	}
+
 	probes.Wait()
 
 	// A restarted container has a new name at the same address.
@@ -143,6 +147,7 @@ func (pr *prober) helloWithin(address string, timeout time.Duration) (*peerv1.He
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(pr.ctx, timeout)
 	defer cancel()
 	self := pr.local.identity()
@@ -183,7 +188,8 @@ func (pr *prober) inOwnCluster(resp *peerv1.HelloResponse) bool {
 // checkLevel returns an error if this release lacks the feature level of its cluster, or of the one
 // that it is about to join.
 func (pr *prober) checkLevel(resp *peerv1.HelloResponse) error {
-	self, peer := pr.local.identity(), resp.GetSelf()
+	self := pr.local.identity()
+	peer := resp.GetSelf()
 	if cluster, _ := parseID(resp.GetCluster()); !self.Cluster.IsZero() && cluster != self.Cluster {
 		return nil
 	}
@@ -247,6 +253,7 @@ func (pr *prober) recordPeers(resp *peerv1.HelloResponse) {
 	if !pr.inOwnCluster(resp) {
 		return
 	}
+
 	group, err := parseID(resp.GetGroup())
 	pr.dir.RecordContact(resp.GetSelf(), func(e *directory.Peer) {
 		e.Applied = resp.GetApplied()
@@ -255,6 +262,7 @@ func (pr *prober) recordPeers(resp *peerv1.HelloResponse) {
 			e.HasLeaderAt = e.LastContact
 		}
 	})
+
 	for _, p := range resp.GetPeers() {
 		p.Name = identity.NameOf(p.GetServerId())
 		if validateNode(p) == nil {
@@ -312,6 +320,7 @@ func (pr *prober) probeSeeds() (others []*peerv1.HelloResponse, failed []string)
 		resp    *peerv1.HelloResponse
 		err     error
 	}
+
 	seeds := pr.seeds()
 	replies := make(chan reply, len(seeds))
 	for _, a := range seeds {
@@ -320,6 +329,7 @@ func (pr *prober) probeSeeds() (others []*peerv1.HelloResponse, failed []string)
 			replies <- reply{a, resp, err}
 		})
 	}
+
 	known := map[string]bool{}
 	for range seeds {
 		switch r := <-replies; {
@@ -331,6 +341,7 @@ func (pr *prober) probeSeeds() (others []*peerv1.HelloResponse, failed []string)
 			others = append(others, r.resp)
 		}
 	}
+
 	slices.Sort(failed)
 	return others, failed
 }

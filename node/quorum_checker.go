@@ -24,7 +24,8 @@ type quorumChecker struct {
 }
 
 func (q *quorumChecker) check(ctx context.Context, g *group, term uint64) error {
-	began, outcome := q.clock.Now(), "confirmed"
+	began := q.clock.Now()
+	outcome := "confirmed"
 	err := q.countConfirmations(ctx, g, term, g.Servers())
 	if err != nil {
 		outcome = "failed"
@@ -64,7 +65,8 @@ func (q *quorumChecker) checkBeforeChange(ctx context.Context, g *group, id raft
 func (q *quorumChecker) countConfirmations(ctx context.Context, g *group, term uint64, servers []raft.Server) error {
 	self := q.local.identity()
 	var others []raft.Server
-	confirmed, all := 0, 0
+	confirmed := 0
+	all := 0
 	for _, s := range servers {
 		if q.cfg.hooks.Rules.On(rules.QuorumCheckVoters) && s.Suffrage != raft.Voter {
 			continue
@@ -80,6 +82,7 @@ func (q *quorumChecker) countConfirmations(ctx context.Context, g *group, term u
 		}
 		others = append(others, s)
 	}
+
 	needed := all/2 + 1
 	ctx, cancel := context.WithCancel(ctx)
 	results := make(chan bool, len(others))
@@ -89,6 +92,7 @@ func (q *quorumChecker) countConfirmations(ctx context.Context, g *group, term u
 	for _, s := range others {
 		requests.Go(func() { results <- q.confirmTerm(ctx, string(s.ID), term) })
 	}
+
 	for range others {
 		if confirmed >= needed {
 			break
@@ -110,7 +114,8 @@ func (q *quorumChecker) confirmTerm(ctx context.Context, id string, term uint64)
 	if err != nil {
 		return false
 	}
-	cluster, nonce := q.local.identity().Cluster, newNonce()
+	cluster := q.local.identity().Cluster
+	nonce := newNonce()
 	resp, err := client.Confirm(ctx,
 		&peerv1.ConfirmRequest{Cluster: cluster[:], ServerId: id, Term: term, Nonce: nonce})
 	return err == nil && resp.GetConfirmed() && resp.GetNonce() == nonce && resp.GetTerm() == term

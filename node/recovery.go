@@ -58,6 +58,7 @@ func OpenRecovery(dir string, log *slog.Logger) (*Recovery, error) {
 		return nil, errs.Errorf(leases.ErrInvalid,
 			"%s has no identity.json and raft.db; use a member's data directory", dir)
 	}
+
 	r := &Recovery{Name: self.Name, Cluster: self.Cluster, log: log}
 	if r.dir, err = identity.Open(dir, self.Name); err != nil {
 		return nil, err
@@ -78,7 +79,8 @@ func (r *Recovery) open(dir string) (err error) {
 		return err
 	}
 	if _, err := os.Stat(filepath.Join(dir, savefile.Name)); errors.Is(err, fs.ErrNotExist) {
-		r.CheckpointsLost, r.self.Checkpoints = true, identity.FileVersion{}
+		r.CheckpointsLost = true
+		r.self.Checkpoints = identity.FileVersion{}
 	} else if file, _, err := savefile.Open(dir); err != nil {
 		return fmt.Errorf("%w; to recover without checkpoints, move only this file away", err)
 	} else if err := file.Close(); err != nil {
@@ -87,6 +89,7 @@ func (r *Recovery) open(dir string) (err error) {
 	if err := checkFiles(dir, &r.self); err != nil {
 		return err
 	}
+
 	r.storage, err = boltstore.Open(dir)
 	return err
 }
@@ -99,10 +102,12 @@ func (r *Recovery) read() error {
 	if err != nil {
 		return err
 	}
+
 	last, err := r.storage.Logs.LastIndex()
 	if err != nil {
 		return fmt.Errorf("read the log: %w", err)
 	}
+
 	for i := r.LastIndex + 1; i <= last; i++ {
 		var entry raft.Log
 		if err := r.storage.Logs.GetLog(i, &entry); err != nil {
@@ -117,11 +122,14 @@ func (r *Recovery) read() error {
 		if fatal != nil {
 			return fatal
 		}
-		r.LastIndex, r.LastTerm = i, entry.Term
+		r.LastIndex = i
+		r.LastTerm = entry.Term
 	}
+
 	for _, s := range members.Servers {
 		r.Members = append(r.Members, identity.NameOf(string(s.ID)))
 	}
+
 	f.View(func(t *table.Table) { r.Leases, r.Epoch = t.Len(), t.Epoch() })
 	r.NewEpoch = r.Epoch + authority.RecoveryEpochs
 	if before := r.self.Recovered; before != nil { // an earlier recovery has not completed
@@ -144,7 +152,8 @@ func (r *Recovery) restore(f *fsm.FSM) (raft.Configuration, error) {
 	if _, content, err = r.storage.Snapshots.Open(newest.ID); err != nil {
 		return raft.Configuration{}, fmt.Errorf("open snapshot %s: %w", newest.ID, err)
 	}
-	r.LastIndex, r.LastTerm = newest.Index, newest.Term
+	r.LastIndex = newest.Index
+	r.LastTerm = newest.Term
 	return newest.Configuration, f.Restore(content)
 }
 
@@ -165,14 +174,18 @@ func (r *Recovery) SetEpoch(epoch uint32) error {
 // It then raises the epoch and serves. If Apply is interrupted, call it again.
 func (r *Recovery) Apply(holdersStopped bool) error {
 	next := identity.New(r.Name)
-	next.Cluster, next.Group, next.ProofKey = r.Cluster, r.self.Group, r.self.ProofKey
-	next.Log, next.Checkpoints = r.self.Log, r.self.Checkpoints
+	next.Cluster = r.Cluster
+	next.Group = r.self.Group
+	next.ProofKey = r.self.ProofKey
+	next.Log = r.self.Log
+	next.Checkpoints = r.self.Checkpoints
 	next.HasArbiter = r.self.HasArbiter // the log may end before the op that records the arbiter
 	next.RaiseLevels(r.self.AcceptedLevel, r.self.Level)
 	next.Recovered = &identity.Recovered{Epoch: r.NewEpoch, HoldersStopped: holdersStopped}
 	if err := r.dir.Save(next); err != nil {
 		return err
 	}
+
 	id := raft.ServerID(next.ServerID())
 	_, network := raft.NewInmemTransport(raft.ServerAddress(id))
 	defer network.Close()

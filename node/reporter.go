@@ -59,9 +59,11 @@ func (rp *reporter) memberAddresses() (all, standbys []string) {
 			addrs = append(addrs, rp.local.addressOf(string(s.ID)))
 		}
 	}
+
 	var sameSite []string
 	for _, e := range rp.dir.Reachable() { // some may be outside the group
-		if addrs = append(addrs, e.Address); e.Site == rp.cfg.Site {
+		addrs = append(addrs, e.Address)
+		if e.Site == rp.cfg.Site {
 			sameSite = append(sameSite, e.Address)
 		} else {
 			standbys = append(standbys, e.Address)
@@ -70,9 +72,11 @@ func (rp *reporter) memberAddresses() (all, standbys []string) {
 	if standbys == nil {
 		standbys = sameSite
 	}
+
 	for _, m := range rp.withExcluded(nil) { // a lost site may return while the session lasts
 		addrs = append(addrs, m.Address)
 	}
+
 	slices.Sort(addrs)
 	return slices.DeleteFunc(slices.Compact(addrs), func(a string) bool { return a == "" }), standbys
 }
@@ -89,18 +93,22 @@ func (rp *reporter) sharedStatus() Status {
 // status returns this node's view.
 func (rp *reporter) status() Status {
 	self := rp.local.identity()
-	g, le := rp.local.raftGroup(), rp.lessors.active()
+	g := rp.local.raftGroup()
+	le := rp.lessors.active()
 	s := Status{
 		Cluster: self.Cluster, Node: self.Name, State: rp.currentState(), Serving: le != nil,
 		ElectionTimeout: rp.cfg.ElectionTimeout, Drills: rp.cfg.Drills != nil, FeatureLevel: rp.local.level(),
 	}
+
 	rp.fsm.View(func(table *table.Table) {
 		s.Epoch, s.Revision, s.Leases = table.Epoch(), table.Revision(), table.Len()
 	})
+
 	var stats lessor.Stats
 	if le != nil {
 		stats = le.Stats()
 	}
+
 	s.JobState, s.Waiters, s.Domains = rp.syncer.Status(), stats.Waiters, rp.domainStatus()
 	s.FullestQuota, s.OtherFullQuotas = rankQuotas(rp.quotaUse(le, s.Domains))
 	if g != nil {
@@ -109,9 +117,12 @@ func (rp *reporter) status() Status {
 	if rp.driver.inUse() {
 		s.Authority = rp.driver.status(s.Term, stats.ShardUsage)
 		if s.Authority.Mode == ModeFallback { // the Raft table is out of date
-			s.Epoch, s.Revision, s.Leases = s.Authority.Epoch, 0, stats.Leases
+			s.Epoch = s.Authority.Epoch
+			s.Revision = 0
+			s.Leases = stats.Leases
 		}
 	}
+
 	cert := rp.cfg.TLS.Status()
 	s.CertificateExpiry, s.Expiring = cert.NotAfter, expiringCertificates(cert, rp.clientCerts.uses())
 	s.GrantErr = rp.health.checkGrants(false)
@@ -123,6 +134,7 @@ func (rp *reporter) status() Status {
 		s.Members = rp.withExcluded(nil)
 		return s
 	}
+
 	_, leader := g.Raft.LeaderWithID()
 	s.LeaderAddress = rp.local.addressOf(string(leader))
 	servers := g.Servers()
@@ -134,6 +146,7 @@ func (rp *reporter) status() Status {
 		}
 		s.Members = append(s.Members, m)
 	}
+
 	s.State = s.role()
 	s.Members = rp.withExcluded(s.Members)
 	rp.markDuplicates(s.Members)
@@ -149,6 +162,7 @@ func (rp *reporter) quotaUse(le *lessor.Lessor, held []Domain) []leases.QuotaUse
 	if le != nil {
 		all = append(all, le.QuotaUse(quotas)...)
 	}
+
 	all = append(all, rp.domains.QuotaUse(quotas)...)
 	for _, e := range rp.dir.Reachable() {
 		for _, u := range e.DomainQuotas {
@@ -157,9 +171,11 @@ func (rp *reporter) quotaUse(le *lessor.Lessor, held []Domain) []leases.QuotaUse
 			})
 		}
 	}
+
 	for _, q := range rp.cfg.Policy.Quotas(auth.Read) {
 		all = append(all, q.Counts()...)
 	}
+
 	for _, q := range quotas {
 		all = append(all, rp.runs.QuotaUse(q)...)
 		byMember := map[string]int{}
@@ -185,6 +201,7 @@ func rankQuotas(all []leases.QuotaUse) (fullest leases.QuotaUse, others []leases
 		}
 		return u.Ratio()
 	}
+
 	slices.SortStableFunc(all, func(a, b leases.QuotaUse) int { return cmp.Compare(rank(b), rank(a)) })
 	seen := map[[3]string]bool{} // a rule has one use per shard, domain or member
 	for i, u := range all {
@@ -227,10 +244,12 @@ func (rp *reporter) markDuplicates(members []Member) {
 			found = append(found, e.Duplicates...)
 		}
 	}
+
 	addresses := map[string][]string{}
 	for _, p := range found {
 		addresses[p.GetName()] = append(addresses[p.GetName()], p.GetAddress())
 	}
+
 	for i, m := range members {
 		slices.Sort(addresses[m.Name])
 		members[i].Duplicates = slices.Compact(addresses[m.Name])
@@ -249,11 +268,19 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 		m.security, m.ShortOfCPU, m.ArbiterRoundTrip = rp.security(), rp.cpus.Short(), rp.clientCalls.FastestRoundTrip()
 	} else {
 		e, alive := rp.dir.Alive(m.ServerID)
-		m.Address, m.Site, m.Reachable, m.RoundTrip, m.Unsynced = e.Address, e.Site, alive, e.RoundTrip, e.Unsynced
-		m.NoArbiter, m.settings, m.DataDirError = e.NoArbiter && rp.driver.inUse(), e.Settings, e.DataDirError
+		m.Address = e.Address
+		m.Site = e.Site
+		m.Reachable = alive
+		m.RoundTrip = e.RoundTrip
+		m.Unsynced = e.Unsynced
+		m.NoArbiter = e.NoArbiter && rp.driver.inUse()
+		m.settings = e.Settings
+		m.DataDirError = e.DataDirError
 		m.ShortOfCPU, m.ArbiterRoundTrip, m.ClockOffset = e.ShortOfCPU, e.ArbiterRoundTrip, clocks.offset(e.ClockBase)
 		m.FailedStores, m.StoreErrors = slices.Clone(e.FailedStores), slices.Clone(e.StoreErrors)
-		m.Release, m.MaxFeatureLevel, m.security = e.Release, e.MaxLevel, e.Security
+		m.Release = e.Release
+		m.MaxFeatureLevel = e.MaxLevel
+		m.security = e.Security
 		if cause, failed := rp.prober.tlsErrors.Load(e.Address); failed && !alive {
 			m.TLSError = cause.(string)
 		} else if alive && e.CertificateEndsBefore(time.Now()) { // it answers probes only on connections that are open
@@ -261,6 +288,7 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 				time.UnixMilli(e.Security.GetCertificateExpiresUnixMs()).UTC().Format(time.RFC3339)
 		}
 	}
+
 	switch {
 	case m.Voter:
 	case rp.cfg.Ephemeral:
@@ -270,7 +298,8 @@ func (rp *reporter) memberStatus(server raft.Server, voters int) Member {
 	case !m.Reachable:
 		m.Note = "non-voter: disconnected"
 	default:
-		m.Note, m.CatchingUp = "catching up", true
+		m.Note = "catching up"
+		m.CatchingUp = true
 	}
 	return m
 }
@@ -287,10 +316,12 @@ func (rp *reporter) serveStatus(ctx context.Context, req *coorddv1.StatusRequest
 	if !ok || redirect.Leader == "" || !server.WantsForwarding(ctx) {
 		return rp.handleStatus(ctx, req)
 	}
+
 	conn, err := rp.dir.Forward(redirect.Leader)
 	if err != nil {
 		return nil, err
 	}
+
 	resp, err := conn.Status(ctx, req.GetName())
 	if err == nil && req.GetName() != "" && resp.GetLease() == nil {
 		return nil, redirect // that node is not serving either
@@ -303,6 +334,7 @@ func (rp *reporter) handleStatus(ctx context.Context, req *coorddv1.StatusReques
 	if req.GetName() == "" {
 		_, _, _ = rp.building.Do("recheck", func() (any, error) { rp.prober.recheck(); return nil, nil })
 	}
+
 	resp := &coorddv1.StatusResponse{Cluster: rp.sharedStatus().proto()}
 	if req.GetVerdict() {
 		if own := resp.Cluster; !own.Serving && own.Leader != own.Node {
@@ -314,14 +346,17 @@ func (rp *reporter) handleStatus(ctx context.Context, req *coorddv1.StatusReques
 	if req.GetName() == "" {
 		return resp, nil
 	}
+
 	get := rp.backend.Get
 	if leases.DomainOf(req.GetName()) != "" { // clients look for the serving node, not the delegate
 		get = rp.router.Get
 	}
+
 	lease, err := get(ctx, req.GetName())
 	if err != nil {
 		return nil, err
 	}
+
 	resp.Lease = server.ToLeaseStatus(lease)
 	return resp, nil
 }
@@ -334,6 +369,7 @@ func (rp *reporter) servingView(own *coorddv1.ClusterStatus) *coorddv1.ClusterSt
 	asked := slices.DeleteFunc(slices.Clone(own.Members), func(m *coorddv1.Member) bool {
 		return m.Name == own.Node || own.Leader != "" && !m.Leader
 	})
+
 	views := make(chan *coorddv1.ClusterStatus, len(asked))
 	for _, m := range asked {
 		go func() {
@@ -344,6 +380,7 @@ func (rp *reporter) servingView(own *coorddv1.ClusterStatus) *coorddv1.ClusterSt
 			views <- resp.GetCluster()
 		}()
 	}
+
 	for range asked {
 		view := <-views
 		self := slices.IndexFunc(view.GetMembers(), func(m *coorddv1.Member) bool { return m.Name == own.Node })
@@ -356,6 +393,7 @@ func (rp *reporter) servingView(own *coorddv1.ClusterStatus) *coorddv1.ClusterSt
 			return view
 		}
 	}
+
 	current := rp.sharedStatus().proto() // a failover may have ended meanwhile
 	for _, m := range current.Members {
 		m.Reachable = m.Reachable && m.Name != own.Leader
@@ -375,12 +413,14 @@ func (rp *reporter) domainStatus() (all []Domain) {
 				})
 		}
 	}
+
 	recent := 2 * rp.cfg.ElectionTimeout
 	unreported := func(l *leases.Lease) {
 		all = append(all, Domain{
 			Name: l.Name, Delegate: l.Owner.Label, Blocked: l.Broken || time.Since(l.AcquiredAt) > recent,
 		})
 	}
+
 	add(rp.cfg.Name, ownDomains(rp.domains))
 	for _, e := range rp.dir.Reachable() {
 		add(e.Name, e.Domains)
@@ -396,6 +436,7 @@ func (rp *reporter) domainStatus() (all []Domain) {
 			unreported(l)
 		}
 	}
+
 	slices.SortStableFunc(all, func(a, b Domain) int { return strings.Compare(a.Name, b.Name) })
 	return slices.CompactFunc(all, func(a, b Domain) bool { return a.Name == b.Name })
 }
@@ -407,6 +448,7 @@ func (rp *reporter) statusAnywhere(ctx context.Context, r *coorddv1.StatusReques
 	if !ok || notLeader.Leader == "" {
 		return resp, err
 	}
+
 	conn, err := rp.dir.Forward(notLeader.Leader)
 	if err != nil {
 		return nil, err

@@ -50,11 +50,13 @@ func forward[T any](r *router, call func(leases.Backend) (T, error)) (none T, er
 	if r.ctx.Err() != nil {
 		return none, fmt.Errorf("%w: %w", leases.ErrClosed, r.lessors.notServing())
 	}
+
 	result, err := call(r.backend)
 	redirect, ok := err.(*leases.NotLeaderError)
 	if !ok || redirect.Leader == "" {
 		return result, err
 	}
+
 	conn, err := r.dir.Forward(redirect.Leader)
 	if err != nil {
 		return none, err
@@ -81,19 +83,24 @@ func (r *router) tryRenew(ctx context.Context, session leases.ID, held leases.Re
 // reach the arbiter, or if the majority has a leader. The result is known only while holders with the
 // default TTL are at risk. After that, their retries would only waste CPU.
 func (r *router) recovery() admission.Recovery {
-	g, driver := r.lessors.local.raftGroup(), r.lessors.driver
+	g := r.lessors.local.raftGroup()
+	driver := r.lessors.driver
 	if g == nil {
 		return admission.RecoveryUnknown
 	}
-	alone, margin := time.Since(g.Raft.LastContact()), r.voterMargin(g.Servers())
+
+	alone := time.Since(g.Raft.LastContact())
+	margin := r.voterMargin(g.Servers())
 	_, leader := g.Raft.LeaderWithID()
 	if leader == "" && margin > 0 && !g.Raft.LastContact().IsZero() && r.othersHaveLeader(alone) {
 		return admission.RecoveryElsewhere
 	}
+
 	stalemate := margin == 0 && !driver.inUse() // neither half can serve
 	if leader != "" || alone > leases.DefaultTTL || margin > 0 || stalemate {
 		return admission.RecoveryUnknown
 	}
+
 	recovery := admission.RecoveryElsewhere
 	if driver.inUse() && driver.writes.Err() == nil {
 		driver.view(func(m *authority.Machine, now clock.Instant) {

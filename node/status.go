@@ -110,9 +110,11 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	if s.FullestQuota.Used > 0 {
 		p.FullestQuota = quotaProto(s.FullestQuota)
 	}
+
 	for _, u := range s.OtherFullQuotas {
 		p.OtherFullQuotas = append(p.OtherFullQuotas, quotaProto(u))
 	}
+
 	for _, c := range s.Expiring {
 		p.ExpiringCertificates = append(p.ExpiringCertificates, &coorddv1.ExpiringCertificate{
 			Kind: c.Kind, Name: c.Name, Hosts: c.Hosts, ExpiresUnixMs: c.Expires.UnixMilli(),
@@ -121,6 +123,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	if !s.Cluster.IsZero() {
 		p.Cluster = s.Cluster.String()
 	}
+
 	for _, m := range s.Members {
 		p.Members = append(p.Members, &coorddv1.Member{
 			Name: m.Name, ServerId: m.ServerID, Address: m.Address, Site: m.Site, Voter: m.Voter, Leader: m.Leader,
@@ -136,10 +139,12 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			TrustedCas: m.security.GetTrustedCas(), RootCa: m.security.GetRootCa(),
 		})
 	}
+
 	for _, m := range s.Unjoined {
 		p.Unjoined = append(p.Unjoined,
 			&coorddv1.Member{Name: m.Name, Address: m.Address, Site: m.Site, Note: m.Note, Excluded: true})
 	}
+
 	for _, d := range s.Domains {
 		p.Domains = append(p.Domains,
 			&coorddv1.Domain{
@@ -162,6 +167,7 @@ func jobStateProto(s JobStateStatus) *coorddv1.JobState {
 	if !c.Member {
 		return nil
 	}
+
 	p := &coorddv1.JobState{
 		Checkpoints: uint64(c.Keys), CheckpointBytes: c.Bytes, Synced: s.Synced, Unsynced: s.Unsynced,
 		Disconnected: c.Disconnected,

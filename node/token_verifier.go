@@ -86,6 +86,7 @@ func (v *tokenVerifier) checkLocal(lease string, token tokens.Token) (decided bo
 	if root, known := v.driver.root(); known && root.Mode == authority.Fallback {
 		return false, nil // the table is from an earlier epoch
 	}
+
 	v.fsm.View(func(table *table.Table) {
 		if table.Epoch() == 0 || table.Epoch() < v.externalEpoch() {
 			return
@@ -94,7 +95,8 @@ func (v *tokenVerifier) checkLocal(lease string, token tokens.Token) (decided bo
 		case v.provesNewest(c):
 			decided = true
 		case c.TokenState == leases.TokenSuperseded:
-			decided, err = true, &checkpoints.StaleError{Lease: lease, Token: token, Known: c.Newest}
+			decided = true
+			err = &checkpoints.StaleError{Lease: lease, Token: token, Known: c.Newest}
 		}
 	})
 	return decided, err

@@ -54,6 +54,7 @@ func planVoters(servers []serverState) []raft.ServerID {
 		partitionedVoter := s.votes() && !siteReachable[s.peer.Site]
 		return !s.stays() || !s.reachable && !partitionedVoter
 	})
+
 	slices.SortStableFunc(eligible, func(a, b serverState) int { return cmp.Compare(a.voterRank(), b.voterRank()) })
 
 	turn := map[raft.ServerID]int{} // the server's position within its site, from 1
@@ -62,6 +63,7 @@ func planVoters(servers []serverState) []raft.ServerID {
 		siteSize[s.peer.Site]++
 		turn[s.ID] = siteSize[s.peer.Site]
 	}
+
 	slices.SortStableFunc(eligible, func(a, b serverState) int { return cmp.Compare(turn[a.ID], turn[b.ID]) })
 
 	var voters []raft.ServerID

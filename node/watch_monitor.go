@@ -38,6 +38,7 @@ func (w *watchMonitor) watchTable(
 	default:
 		return fmt.Errorf("%w: %s has no leader", leases.ErrNoQuorum, w.cfg.Name)
 	}
+
 	at, err := w.fsm.WatchStart(from)
 	if err != nil {
 		return err
@@ -45,6 +46,7 @@ func (w *watchMonitor) watchTable(
 	if at == (leases.Position{}) { // resuming from zero would mean "from now" and skip changes
 		return &leases.UnavailableError{Reason: w.cfg.Name + " has not caught up with its cluster yet"}
 	}
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(watchCtx, func() { cancel(context.Cause(watchCtx)) })()
@@ -83,6 +85,7 @@ func (w *watchMonitor) monitorLeader(g *group) {
 			cancel = nil
 		}
 	}
+
 	w.disableWatches()
 	if cancel != nil {
 		cancel(w.lessors.notServing())

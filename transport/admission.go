@@ -54,7 +54,8 @@ func busyError(addr string) error {
 func (c *Conn) awaitBackoff(ctx context.Context, unlessConnected bool) error {
 	for c.isNew() {
 		c.mu.Lock()
-		wait, err := time.Until(c.admission.retryAt), c.admission.err
+		wait := time.Until(c.admission.retryAt)
+		err := c.admission.err
 		for _, l := range c.links {
 			if wait > 0 && unlessConnected && l.ready() {
 				wait = 0
@@ -131,10 +132,13 @@ func (c *Conn) backOff(err error) {
 	if !c.isNew() || c.ctx.Err() != nil {
 		return
 	}
-	a, n := &c.admission, c.admission.recentFailures()
+
+	a := &c.admission
+	n := c.admission.recentFailures()
 	if !time.Now().Before(a.retryAt) { // concurrent calls count once
 		a.failures, a.retryAt, a.err = n+1, time.Now().Add(retry.Refused(n, leases.Forever)), err
 	}
+
 	for key, l := range c.links {
 		if next := l.replacement.Load(); next != nil && next.refused() && l.replacement.CompareAndSwap(next, nil) {
 			c.running.Go(next.close) // the caller may be its dial

@@ -43,7 +43,9 @@ func isFinalForWrite(err error) bool {
 // last node that responded. If all fail and any outcome was unknown, so is the overall outcome.
 func (c *Conn) callAnyNode(ctx context.Context, q anyNodeCall) error {
 	s := c.newAnyNodeSearch()
-	s.timeout, s.fullDeadline, s.long = q.timeout, q.fullDeadline, q.long
+	s.timeout = q.timeout
+	s.fullDeadline = q.fullDeadline
+	s.long = q.long
 	var final, unknown error
 	_, err := c.walk(ctx, s, func(ctx context.Context, l *link, _ *search) error {
 		err := c.verifyCluster(ctx, l) // check first, to avoid writing to another cluster
@@ -63,6 +65,7 @@ func (c *Conn) callAnyNode(ctx context.Context, q anyNodeCall) error {
 		c.recordAnyNodeResult(l.addr, false)
 		return err
 	})
+
 	switch {
 	case err == nil:
 		return final
@@ -92,7 +95,8 @@ func (c *Conn) recordAnyNodeResult(addr string, responded bool) {
 	case i < 0:
 		c.anyNodeFirst = ""
 	case responded:
-		c.anyNodeStart, c.anyNodeFirst = i, ""
+		c.anyNodeStart = i
+		c.anyNodeFirst = ""
 	default:
 		c.anyNodeStart = (i + 1) % len(c.addrs)
 	}

@@ -29,7 +29,9 @@ type searchResult struct {
 
 // run connects, makes the call and releases the link. It returns nil if the search should go on.
 func (a attempt) run(ctx context.Context, visit visitor) *searchResult {
-	c, s, l := a.conn, a.search, a.link
+	c := a.conn
+	s := a.search
+	l := a.link
 	try, cancel := withTimeout(ctx, s.timeoutFor(ctx, l.addr))
 	defer cancel()
 	switch faster, skip := a.connect(try); {
@@ -49,6 +51,7 @@ func (a attempt) run(ctx context.Context, visit visitor) *searchResult {
 		try, cancel = withTimeout(ctx, arbiterTimeout)
 		defer cancel()
 	}
+
 	try, err := a.call(try, visit)
 	return a.finish(try, failure{err: err})
 }
@@ -63,7 +66,8 @@ func (a attempt) awaitAdmission(ctx context.Context) *searchResult {
 	defer cancel()
 	l := a.link
 	l.cc.WaitForStateChange(ctx, connectivity.Connecting)
-	admitted, refused := l.ready(), l.refused()
+	admitted := l.ready()
+	refused := l.refused()
 	switch a.conn.releaseLink(l, refused); {
 	case admitted:
 		a.search.postpone(l.addr, l.addr)
@@ -79,13 +83,16 @@ func (a attempt) awaitAdmission(ctx context.Context) *searchResult {
 // address last, without a probe, because the network may be slow or a balancer may pick another
 // member. It returns the context of the visit, which ends with try.
 func (a attempt) call(try context.Context, visit visitor) (context.Context, error) {
-	c, s, l := a.conn, a.search, a.link
+	c := a.conn
+	s := a.search
+	l := a.link
 	c.mu.Lock()
 	alternative := s.slow || len(s.queue)+len(s.spare) > 0 || c.mayBalance(l.addr)
 	c.mu.Unlock()
 	if !alternative || slices.Contains(s.frozen, l.addr) {
 		return try, visit(try, l, s)
 	}
+
 	try, abandon := context.WithCancelCause(try)
 	probing, stop := context.WithCancel(try)
 	timer := time.AfterFunc(probeAfter, func() {
@@ -99,6 +106,7 @@ func (a attempt) call(try context.Context, visit visitor) (context.Context, erro
 			}
 		}
 	})
+
 	err := visit(try, l, s)
 	timer.Stop()
 	stop()
@@ -112,25 +120,34 @@ var errFrozen = fmt.Errorf("timed out after %v", probeAfter+tryTimeout)
 
 // finish releases the link, and records f in the search unless f.err is nil.
 func (a attempt) finish(try context.Context, f failure) *searchResult {
-	c, s, l := a.conn, a.search, a.link
-	connected, expired := l.ready(), contextDone(try)
-	if a.recordOnLink(f.err != nil && connected, expired); f.err == nil {
+	c := a.conn
+	s := a.search
+	l := a.link
+	connected := l.ready()
+	expired := contextDone(try)
+	a.recordOnLink(f.err != nil && connected, expired)
+	if f.err == nil {
 		c.releaseLink(l, false)
 		return &searchResult{addr: l.addr}
 	}
+
 	redial := l.needsRedial(expired && c.suspect(l))
 	if errors.Is(f.err, leases.ErrDenied) && c.hasOldName(l) {
-		f.err, redial = errs.Errorf(leases.ErrUnavailable, "%v", f.err), true
+		f.err = errs.Errorf(leases.ErrUnavailable, "%v", f.err)
+		redial = true
 	}
 	if errors.Is(f.err, leases.ErrUnauthenticated) && c.reached.Load() {
 		// A token has worked. The next may just be late, or only this member's issuers may be wrong.
 		f.err = errs.Advise(errs.Errorf(leases.ErrUnavailable, "%v", f.err), "check the token and the members' issuers")
 	}
+
 	c.releaseLink(l, redial)
 	if leases.IsClientLimit(f.err) { // asking other members would cost handshakes
 		return &searchResult{c.afterClientLimit(l.addr), f.err}
 	}
-	f.addr, f.responded = l.addr, connected && !expired
+
+	f.addr = l.addr
+	f.responded = connected && !expired
 	f.timedOut = f.timedOut || expired && errors.Is(f.err, leases.ErrUnavailable) && l.lastErr.Load() == nil
 	if connected || isAccessError(f.err) || !s.isSpare(l.addr) || len(s.failures) == 0 {
 		s.recordFailure(f)

@@ -33,6 +33,7 @@ func rootDigest(cert *tls.Certificate, cas []*x509.Certificate) string {
 		Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool(),
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	}
+
 	for _, ca := range cas {
 		if bytes.Equal(ca.RawSubject, ca.RawIssuer) {
 			opts.Roots.AddCert(ca)
@@ -40,6 +41,7 @@ func rootDigest(cert *tls.Certificate, cas []*x509.Certificate) string {
 			opts.Intermediates.AddCert(ca)
 		}
 	}
+
 	for _, der := range cert.Certificate[1:] {
 		if ca, err := x509.ParseCertificate(der); err == nil {
 			opts.Intermediates.AddCert(ca)

@@ -49,6 +49,7 @@ func (c *Conn) CheckAddrs(ctx context.Context) error {
 	if len(c.cfg.Addrs) == 1 || !c.cfg.Cluster.IsZero() || c.cfg.Direct {
 		return nil
 	}
+
 	check := &c.addrCheck
 	select {
 	case <-check.done: // every acquire comes here
@@ -66,6 +67,7 @@ func (c *Conn) CheckAddrs(ctx context.Context) error {
 		ctx, cancel = context.WithTimeout(ctx, time.Until(end)/4) // the caller's next request needs the rest
 		defer cancel()
 	}
+
 	select {
 	case <-check.done:
 	case <-ctx.Done():
@@ -88,7 +90,8 @@ func (a *addrCheck) run() {
 		if err != nil || known || time.Since(mixedAt) > forgetClusterAfter {
 			a.err.Store(&err)
 		}
-		if asked(); known {
+		asked()
+		if known {
 			return
 		} else if !mixedAt.IsZero() {
 			delay = minRecheckDelay
@@ -111,15 +114,19 @@ func (a *addrCheck) compareClusters(ids []string) error {
 			calls.Go(func() { ids[i] = a.clusterAt(ctx, addr) })
 		}
 	}
+
 	calls.Wait()
 
 	addrs := map[string][]string{} // by cluster ID
 	for i, id := range ids {
 		addrs[id] = append(addrs[id], a.conn.cfg.Addrs[i])
 	}
-	if delete(addrs, ""); len(addrs) < 2 {
+
+	delete(addrs, "")
+	if len(addrs) < 2 {
 		return nil
 	}
+
 	var clusters []string
 	for _, id := range slices.Sorted(maps.Keys(addrs)) {
 		clusters = append(clusters, fmt.Sprintf("%s at %s", id, strings.Join(addrs[id], ",")))
@@ -133,11 +140,13 @@ func (a *addrCheck) compareClusters(ids []string) error {
 func (a *addrCheck) clusterAt(ctx context.Context, addr string) string {
 	c := a.conn
 	c.mu.Lock()
-	pinned, known := c.pinned, c.leadsToMember(addr)
+	pinned := c.pinned
+	known := c.leadsToMember(addr)
 	c.mu.Unlock()
 	if known {
 		return pinned.String()
 	}
+
 	l, err := c.newLink(addr) // after an outage, an existing one fails at once until it dials again
 	if err != nil {
 		return ""

@@ -85,9 +85,11 @@ func (c checkpointBackend) Get(
 	if req.Complete {
 		timeout = completeReadTimeout
 	}
+
 	request := &coorddv1.GetCheckpointRequest{
 		Lease: k.Lease, Key: k.Name, Complete: req.Complete, Seen: wire.ToContext(req.Seen),
 	}
+
 	var found *checkpoints.ReadResult
 	err := c.callAnyNode(ctx,
 		anyNodeCall{timeout: timeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
@@ -122,10 +124,12 @@ func (c checkpointBackend) List(ctx context.Context, req checkpoints.ListRequest
 	if err := req.Validate(); err != nil {
 		return p, err
 	}
+
 	request := &coorddv1.ListCheckpointsRequest{
 		Prefix: req.Prefix, AfterLease: req.After.Lease, AfterKey: req.After.Name, Limit: uint32(req.Limit),
 		Deleted: req.Deleted,
 	}
+
 	err = c.callAnyNode(ctx,
 		anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
 			resp, err := coorddv1.NewCheckpointsClient(l.cc).ListCheckpoints(ctx, request, largeMessages...)
@@ -144,6 +148,7 @@ func (c checkpointBackend) Watch(ctx context.Context, prefix string, on func(*ch
 	if err := leases.ValidateList(prefix, "", 1); err != nil {
 		return err
 	}
+
 	open := func(
 		ctx context.Context, cc grpc.ClientConnInterface,
 	) (grpc.ServerStreamingClient[coorddv1.WatchCheckpointsResponse], error) {

@@ -83,6 +83,7 @@ func Dial(cfg DialConfig) (*Conn, error) {
 			Field: "addresses", Value: fmt.Sprint(len(cfg.Addrs)), Want: fmt.Sprintf("from 1 to %d", maxAddrs),
 		}
 	}
+
 	for _, addr := range cfg.Addrs {
 		if host, port, err := net.SplitHostPort(addr); err != nil || host == "" || port == "" {
 			return nil, &leases.InvalidError{Field: "address", Value: addr, Want: `"host:port"`}
@@ -94,6 +95,7 @@ func Dial(cfg DialConfig) (*Conn, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
+
 	cfg.Addrs = slices.Clone(cfg.Addrs)
 	ctx, cancel := context.WithCancelCause(context.Background())
 	c := &Conn{
@@ -102,10 +104,12 @@ func Dial(cfg DialConfig) (*Conn, error) {
 		addrs: cfg.Addrs, delegates: map[string]string{}, unreachable: map[string]unreachable{},
 		reconnect: reconnectState{backends: map[string]string{}, pending: map[pendingKey]*pendingOpen{}},
 	}
+
 	c.addrCheck.conn = c
 	if cfg.NewClient {
 		c.ticket.Store(new(admission.NoTicket))
 	}
+
 	c.cfg.Log, c.flushLog = logqueue.Wrap(cfg.Log)
 	return c, nil
 }
@@ -168,6 +172,7 @@ func (c *Conn) Open(ctx context.Context, id leases.ID, domain string, on func(le
 	if err := c.awaitBackoff(ctx, false); err != nil {
 		return nil, err
 	}
+
 	var opened *session
 	err := c.searchFor(ctx, domain, func(ctx context.Context, l *link, _ *search) (err error) {
 		opened, err = c.open(ctx, l, id, domain, on)
@@ -189,6 +194,7 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 			return nil, err
 		}
 	}
+
 	var best *coorddv1.StatusResponse
 	consider := func(r *coorddv1.StatusResponse) {
 		view := r.GetCluster() // a leader knows best why it is not serving
@@ -197,6 +203,7 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 			best = r
 		}
 	}
+
 	err := c.searchFor(ctx, "", func(ctx context.Context, l *link, s *search) error {
 		r, err := c.nodeStatus(ctx, l, name)
 		if err != nil {
@@ -244,6 +251,7 @@ func (c *Conn) ClusterStatus(ctx context.Context) (*coorddv1.ClusterStatus, erro
 	if err != nil || view.GetServing() || view.GetLeader() == view.GetNode() {
 		return view, err
 	}
+
 	s := c.newSearch("")
 	s.timeout = lastTryTimeout
 	_, _ = c.walk(ctx, s, func(ctx context.Context, l *link, _ *search) error {
@@ -299,11 +307,15 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 	if c.ctx.Err() != nil {
 		return false
 	}
+
 	s.link.timeouts.Store(0)
 	s.balanced = c.isBalancer(s.link.addr)
 	if s.domain == "" {
-		c.avoid, c.reconnect.abandoned, c.reconnect.refused = "", "", false
+		c.avoid = ""
+		c.reconnect.abandoned = ""
+		c.reconnect.refused = false
 	}
+
 	delete(c.reconnect.outages, s.domain)
 	c.reconnect.cancelPending(s.domain)
 	c.reconnect.estimate = s.info.ReconnectTime
@@ -313,16 +325,20 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 		c.chooseStandby(s, standbys)
 		c.running.Go(func() { s.keepStandby(soon) })
 	}
+
 	s.link.refs++
 	// Under overload, a member guarantees only a few sessions to each connection of a client.
-	if s.link.sessions++; !c.cfg.Direct && s.link.sessions >= admission.OwnCalls && c.links[s.link.key] == s.link {
+	s.link.sessions++
+	if !c.cfg.Direct && s.link.sessions >= admission.OwnCalls && c.links[s.link.key] == s.link {
 		delete(c.links, s.link.key)
 	}
+
 	c.running.Go(s.send)
 	c.running.Go(s.receive)
 	if token != "" {
 		c.running.Go(func() { s.refreshToken(token) })
 	}
+
 	c.cfg.Log.Debug("session opened", "node", s.info.Node, "addr", s.link.addr)
 	return true
 }
@@ -339,11 +355,13 @@ func (c *Conn) sessionEnded(s *session, err error) {
 	if closed {
 		s.link.lastRead.Store(int64(-redialAfter))
 	}
+
 	c.mu.Lock()
 	s.link.sessions--
 	if s.choosesStandby() {
 		c.reconnect.disturbed = time.Now()
 	}
+
 	balanced := s.dependsOnBalancer()
 	redial := closed && balanced && c.mayBalance(s.link.addr)
 	switch {
@@ -359,7 +377,8 @@ func (c *Conn) sessionEnded(s *session, err error) {
 		}
 		c.reconnect.setOutage(s.domain, o)
 	default:
-		c.avoid, c.first = s.link.addr, ""
+		c.avoid = s.link.addr
+		c.first = ""
 		c.reconnect.setOutage("", outage{began: time.Now(), link: s.link})
 		if closed {
 			c.reconnect.abandoned = s.link.addr
@@ -371,6 +390,7 @@ func (c *Conn) sessionEnded(s *session, err error) {
 			c.first = other.Leader
 		}
 	}
+
 	c.mu.Unlock()
 	c.cfg.Log.Debug("session ended", "node", s.info.Node, "addr", s.link.addr, "err", err)
 	c.releaseLink(s.link, s.link.needsRedial(redial) || policyChanged(err) && c.hasOldName(s.link))

@@ -44,7 +44,9 @@ const (
 // connect waits until the link has connected or failed, or ctx ends. It returns early with a queued address that
 // connects first, or with the timeout that the link has exceeded if the search should go on without it.
 func (a attempt) connect(ctx context.Context) (faster string, skip time.Duration) {
-	c, s, l := a.conn, a.search, a.link
+	c := a.conn
+	s := a.search
+	l := a.link
 	race := dialRace{attempt: a, addrs: slices.Concat(s.queue, s.spare)}
 	defer race.close()
 	for polls := 0; ; polls++ {
@@ -91,7 +93,8 @@ type dialRace struct {
 
 // step starts another dial if one is due. It ends the race if a dial has connected, and returns that address.
 func (r *dialRace) step(polls int) (faster string, done bool) {
-	s, l := r.search, r.link
+	s := r.search
+	l := r.link
 	silent := l.silence() >= tryTimeout
 	if (polls >= headStart || silent && polls >= silentHeadStart) && r.conn.rebalance(l, r.lag) {
 		return l.addr, true
@@ -112,7 +115,8 @@ func (r *dialRace) step(polls int) (faster string, done bool) {
 
 // wait returns at the next poll, or when the attempt's link leaves state.
 func (r *dialRace) wait(ctx context.Context, state connectivity.State, polls int) {
-	l, interval := r.link, connectPoll
+	l := r.link
+	interval := connectPoll
 	if l.silence() >= tryTimeout && l.accepted.Load() && polls > len(r.addrs) {
 		interval *= 4 // every address has been dialed, and the handshakes need the CPU
 	}

@@ -41,6 +41,7 @@ func (c *Conn) learnMembers(addrs []string) {
 	if len(addrs) == 0 || c.cfg.Direct {
 		return
 	}
+
 	var dropped []*link
 	c.mu.Lock()
 	c.members = slices.Clone(addrs[:min(len(addrs), maxMembers)])
@@ -50,6 +51,7 @@ func (c *Conn) learnMembers(addrs []string) {
 			dropped = append(dropped, l)
 		}
 	}
+
 	c.mu.Unlock()
 	for _, l := range dropped {
 		l.close()
@@ -139,6 +141,7 @@ func (c *Conn) rebalance(l *link, lag time.Duration) (ready bool) {
 	if old != nil && c.cfg.TLS != nil && old.conn.Load() != nil {
 		limit = redialAfter // its handshake has reached a member
 	}
+
 	// On a busy machine, a dial is slow without any fault, and starting it again would keep the machine busy.
 	slack := min(dialSteps*lag, c.reconnect.estimate, maxHandshakeWait)
 	limit += slack
@@ -148,10 +151,12 @@ func (c *Conn) rebalance(l *link, lag time.Duration) (ready bool) {
 		c.mu.Unlock()
 		return current && ready
 	}
+
 	next, err := c.newLink(l.addr)
 	if err == nil {
 		next.cc.Connect()
 	}
+
 	l.replacement.Store(next)
 	c.mu.Unlock()
 	if old != nil {

@@ -55,7 +55,8 @@ func (c *Conn) forwarding(visit visitor) visitor {
 			}
 			return err
 		}
-		s.referrer, s.forwarded = "", true
+		s.referrer = ""
+		s.forwarded = true
 		forwarded := visit(metadata.AppendToOutgoingContext(try, wire.ForwardHeader, "true"), l, s)
 		if !errors.Is(forwarded, leases.ErrUnavailable) {
 			return forwarded

@@ -88,11 +88,13 @@ func newLink(
 		ctx, cancel := context.WithTimeout(ctx, wire.ConnectTimeout)
 		defer cancel()
 		conn, err := n.Dial(ctx, addr)
-		if l.accepted.Store(err == nil); err != nil || t == nil {
+		l.accepted.Store(err == nil)
+		if err != nil || t == nil {
 			return conn, err
 		}
 		return admission.OnQueued(conn, func() { l.queuedAt.Store(new(time.Now())) }), nil
 	}
+
 	dial := func(ctx context.Context, _ string) (net.Conn, error) {
 		// gRPC extends a dial's timeout to its backoff, which may be minutes.
 		ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
@@ -109,7 +111,8 @@ func newLink(
 		presented := t.clientCertificate()
 		conn, err := mux.Dial(ctx, connect, dialAddr(addr), t.ClientConfig(), mux.ProtoGRPC)
 		if err != nil {
-			if l.lastErr.Store(&err); l.onRefused != nil && l.refused() {
+			l.lastErr.Store(&err)
+			if l.onRefused != nil && l.refused() {
 				l.onRefused()
 			}
 			return nil, err
@@ -127,10 +130,12 @@ func newLink(
 		}
 		return &linkConn{Conn: conn, link: l, onClose: onClose}, nil
 	}
+
 	var opts []grpc.DialOption
 	if t != nil && t.Token != nil {
 		opts = append(opts, grpc.WithPerRPCCredentials(&bearerToken{token: t.Token}))
 	}
+
 	cc, err := grpc.NewClient("passthrough:///"+dialAddr(addr), append(opts,
 		grpc.WithContextDialer(dial),
 		// The dialer performs the TLS handshake.
@@ -157,6 +162,7 @@ func newLink(
 	if err != nil {
 		return nil, fmt.Errorf("address %q: %w", addr, err)
 	}
+
 	l.cc = cc
 	return l, nil
 }
@@ -220,6 +226,7 @@ func (l *link) connectError(ctx context.Context, err error) error {
 			return wire.FromGRPC(err)
 		}
 	}
+
 	reason := st.Message()
 	switch failed := l.lastErr.Load(); {
 	case failed != nil && errors.Is(*failed, mux.ErrTLS):
@@ -277,6 +284,7 @@ func (c *linkConn) Read(p []byte) (int, error) {
 		c.link.lastRead.Store(int64(time.Since(c.link.created)))
 		c.link.reads.Add(1)
 	}
+
 	c.link.broken.Store(err != nil && !errors.Is(err, net.ErrClosed))
 	if !c.read.Load() && (n > 0 || err != nil) {
 		c.read.Store(true)
@@ -319,6 +327,7 @@ func (c *Conn) acquireLinkAt(addr, key string) (*link, error) {
 			stale.close()
 		}
 	}()
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	l := c.links[key]
@@ -337,6 +346,7 @@ func (c *Conn) acquireLinkAt(addr, key string) (*link, error) {
 		}
 		l, c.links[key], next.key = next, next, key
 	}
+
 	l.refs++
 	c.active[l] = true
 	return l, nil
@@ -375,11 +385,13 @@ func (c *Conn) releaseLink(l *link, discard bool) {
 	if unused {
 		delete(c.active, l)
 	}
+
 	current := c.links[l.key] == l
 	if current && (discard || unused && !c.knows(l.addr)) {
 		delete(c.links, l.key)
 		current = false
 	}
+
 	c.mu.Unlock()
 	if unused && !current {
 		l.close()

@@ -42,11 +42,13 @@ func (c *Conn) openOrResume(
 	if !resumed && c.reconnect.estimate > 0 {
 		p = c.beginOpen(ctx, key)
 	}
+
 	c.mu.Unlock()
 	if p == nil {
 		s, err = c.open(ctx, key.link, key.id, key.domain, on)
 		return s, false, err
 	}
+
 	select {
 	case p.claim <- on:
 	case <-p.done:
@@ -56,6 +58,7 @@ func (c *Conn) openOrResume(
 		}
 		p.cancel()
 	}
+
 	<-p.done
 	if p.err != nil && resumed && ctx.Err() == nil { // the member holds a request only for a few seconds
 		return c.openOrResume(ctx, key, on)
@@ -70,6 +73,7 @@ func (c *Conn) beginOpen(try context.Context, key pendingKey) *pendingOpen {
 		sent: time.Now(), reads: key.link.reads.Load(), cancel: cancel,
 		claim: make(chan func(leases.Event)), done: make(chan struct{}),
 	}
+
 	key.link.refs++
 	c.running.Go(func() {
 		defer cancel()
@@ -101,11 +105,13 @@ func (c *Conn) keepPending(key pendingKey, p *pendingOpen) bool {
 		return false
 	default:
 	}
+
 	silent := key.link.reads.Load() == p.reads &&
 		time.Since(p.sent) > min(c.reconnect.estimate, maxUnacknowledged)
 	if silent || !key.link.ready() {
 		return false
 	}
+
 	c.reconnect.pending[key] = p
 	return true
 }

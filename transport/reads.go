@@ -32,6 +32,7 @@ func (c *Conn) List(ctx context.Context, prefix, after string, limit int) (p lea
 	if err := leases.ValidateList(prefix, after, limit); err != nil {
 		return leases.Page{}, err
 	}
+
 	s := c.newSearch(leases.DomainOf(prefix))
 	// In fallback mode, a list reads every shard. Members forward only to a Raft leader or a delegate.
 	s.slow = s.domain == "" && !c.cfg.Direct
@@ -109,6 +110,7 @@ func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 	if l.verifiedDial.Load() == dial && c.pinnedCluster() != nil {
 		return nil
 	}
+
 	// With the headers of a forwarded call, the leader would respond in place of the member.
 	md, _ := metadata.FromOutgoingContext(ctx)
 	md.Delete(wire.ForwardHeader)
@@ -116,6 +118,7 @@ func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 	if err != nil {
 		return err
 	}
+
 	cluster, err := leases.ParseID(r.GetCluster().GetCluster())
 	if err != nil {
 		return &leases.UnavailableError{Reason: "node did not report a cluster ID"}
@@ -123,6 +126,7 @@ func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 	if err := c.checkCluster(cluster, true); err != nil {
 		return err
 	}
+
 	var members []string
 	for _, m := range r.GetCluster().GetMembers() {
 		members = append(members, m.GetAddress())
@@ -130,6 +134,7 @@ func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 			c.learnBackend(l.addr, m.GetAddress())
 		}
 	}
+
 	l.verifiedDial.Store(dial)
 	c.learnMembers(members)
 	return nil

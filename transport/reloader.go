@@ -30,7 +30,9 @@ func (r *reloader) run(check func()) time.Duration {
 			r.done = nil
 		}()
 	}
-	done, began := r.done, r.began
+
+	done := r.done
+	began := r.began
 	r.mu.Unlock()
 	select {
 	case <-done:

@@ -60,6 +60,7 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 	if domain != "" && time.Since(o.began) > leases.DefaultTTL {
 		return "" // no lease is at risk, and the search decides which member takes a free domain
 	}
+
 	for key, p := range r.pending {
 		if key.domain == domain && key.id == id && p.opened.Load() && c.links[key.link.addr] == key.link {
 			return key.link.addr
@@ -70,6 +71,7 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 		r.setOutage(domain, o)
 		return ""
 	}
+
 	var ready []string
 	for _, addr := range slices.Concat([]string{c.first, c.avoid}, r.standbys, c.members) {
 		if !slices.Contains(ready, addr) && c.canReopenAt(addr, o) {
@@ -84,7 +86,9 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 
 // canReopenAt reports whether addr is connected, and worth asking during o. The caller must hold mu.
 func (c *Conn) canReopenAt(addr string, o outage) bool {
-	r, l, recent := &c.reconnect, c.links[addr], addr == c.first || addr == c.avoid
+	r := &c.reconnect
+	l := c.links[addr]
+	recent := addr == c.first || addr == c.avoid
 	switch {
 	case !c.connected(addr) || c.unreachableError(addr) != nil:
 		return false
@@ -146,7 +150,9 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(
 	if err != nil {
 		return nil, nil
 	}
-	try, reads := reopenTry{start: time.Now()}, l.reads.Load()
+
+	try := reopenTry{start: time.Now()}
+	reads := l.reads.Load()
 	ctx = metadata.AppendToOutgoingContext(ctx, wire.ForwardHeader, wire.ForwardIfBusy)
 	s, pending, err := c.openOrResume(ctx, pendingKey{l, id, domain}, on)
 	try.err, try.timedOut = err, err != nil && contextDone(ctx)
@@ -190,7 +196,9 @@ func (c *Conn) reopenFailed(l *link, domain string, try reopenTry) error {
 		o := r.outages[domain]
 		o.waits, o.queuedSince = o.waits+1, cmp.Or(o.queuedSince, try.start)
 		if domain == "" && r.refused && !try.received {
-			r.abandoned, r.refused, o.waits = "", false, 0 // that member may have been about to lead
+			r.abandoned = ""
+			r.refused = false
+			o.waits = 0 // that member may have been about to lead
 		}
 		r.setOutage(domain, o)
 	case !try.alive: // the connection failed, and the next try uses another standby
@@ -198,7 +206,8 @@ func (c *Conn) reopenFailed(l *link, domain string, try reopenTry) error {
 	case r.estimate > 0 && domain == "" && addr == r.stopped && addr != r.abandoned && !c.dependsOnBalancer(addr) &&
 		errors.Is(try.err, leases.ErrUnavailable):
 		// It is probably still stopping, so the next try asks the standby instead of dialing the others.
-		r.abandoned, r.refused = addr, true
+		r.abandoned = addr
+		r.refused = true
 		return try.err
 	default:
 		r.redialed = time.Time{} // the member is not busy, but may be cut off from the others

@@ -68,6 +68,7 @@ func (c runBackend) Finish(
 		Interrupted: result.Interrupted, Abandoned: result.Abandoned, Reason: strings.ToValidUTF8(result.Reason, "?"),
 		Output: strings.ToValidUTF8(result.Output[max(len(result.Output)-runs.MaxOutput, 0):], "?"),
 	}
+
 	err = c.write(ctx, isFinalForRun, func(ctx context.Context, api coorddv1.RunsClient) error {
 		resp, err := api.FinishRun(ctx, req)
 		r = wire.FromRun(resp.GetRun())
@@ -81,6 +82,7 @@ func (c runBackend) List(ctx context.Context, r runs.ListRequest) (page runs.Pag
 	if err := r.Validate(); err != nil {
 		return page, err
 	}
+
 	req := &coorddv1.ListRunsRequest{Lease: r.Lease, Key: r.Key, After: r.After, Limit: uint32(r.Limit)}
 	long := r.Key == "" // the node may read hundreds of registers
 	final := func(err error) bool { return isFinalForRead(err) || errors.Is(err, runs.ErrPaused) }
@@ -187,6 +189,7 @@ func (c runBackend) Trigger(ctx context.Context, r runs.TriggerRequest) (queued 
 	if req.FromUnixMs == 0 && !r.From.IsZero() { // it would ask for an extra run
 		return nil, leases.Invalidf("time", runs.ScheduledKey(r.From), "a recent one")
 	}
+
 	err = c.write(ctx, isFinalForWrite, func(ctx context.Context, api coorddv1.RunsClient) error {
 		resp, err := api.TriggerJob(ctx, req)
 		queued = wire.Map(resp.GetTriggers(), wire.FromTrigger)
@@ -225,6 +228,7 @@ func (c runBackend) ClaimFailure(ctx context.Context, r runs.Claim) (first bool,
 		Id:     r.ID.String(),
 		Silent: r.Silent,
 	}
+
 	err = c.write(ctx, isFinalForWrite, func(ctx context.Context, api coorddv1.RunsClient) error {
 		resp, err := api.ClaimFailure(ctx, req)
 		first = resp.GetFirst()

@@ -70,6 +70,7 @@ func (s *search) add(addr string, next bool) {
 	if s.tried[addr] {
 		return
 	}
+
 	s.queue = slices.DeleteFunc(s.queue, func(a string) bool { return a == addr })
 	at := len(s.queue)
 	switch {
@@ -79,6 +80,7 @@ func (s *search) add(addr string, next bool) {
 	case at > 0 && s.queue[at-1] == s.avoid:
 		at--
 	}
+
 	s.queue = slices.Insert(s.queue, at, addr)
 }
 
@@ -92,12 +94,14 @@ func (s *search) retry(addr string) {
 func (s *search) next() (addr string) {
 	switch {
 	case len(s.queue) > 0:
-		addr, s.queue = s.queue[0], s.queue[1:]
+		addr = s.queue[0]
+		s.queue = s.queue[1:]
 	case len(s.spare) > 0:
 		addr = s.spare[0]
 	default:
 		return ""
 	}
+
 	s.spare = slices.DeleteFunc(s.spare, func(a string) bool { return a == addr })
 	s.tried[addr] = true
 	if s.slow && slices.Contains(s.frozen, addr) && slices.ContainsFunc(s.failures, failure.isResponse) {
@@ -112,15 +116,18 @@ func (s *search) timeoutFor(ctx context.Context, addr string) time.Duration {
 	if len(s.queue) == 0 && (addr != s.avoid || len(s.tried) == 1) && (len(s.spare) == 0 || !s.isSpare(addr)) {
 		limit = lastTryTimeout
 	}
+
 	limit = cmp.Or(s.timeout, limit)
 	end, hasDeadline := ctx.Deadline()
 	if !hasDeadline || s.fullDeadline {
 		return limit
 	}
+
 	shares := len(s.queue) + 1 // leave time for the other addresses
 	if shares == 1 && (s.referrer != "" || len(s.spare) > 0) {
 		shares++
 	}
+
 	share := time.Until(end) / time.Duration(shares)
 	if s.long && !slices.ContainsFunc(s.failures, func(f failure) bool { return f.responded || f.timedOut }) {
 		share = max(share, time.Until(end)/5*4)
@@ -196,6 +203,7 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 	if err := c.awaitBackoff(ctx, true); err != nil {
 		return "", err
 	}
+
 	c.postponeBusy(s)
 	s.discovered = c.discovered(s.domain)
 	s.spare = slices.Clone(s.discovered)
@@ -224,8 +232,10 @@ func (c *Conn) newSearch(domain string) *search {
 		c.first = ""
 		return newSearch(slices.Concat(c.addrs[c.start:], c.addrs[:c.start]), first, c.avoid)
 	}
+
 	s := newSearch(c.addrs, c.delegates[domain], "")
-	s.wanted, s.domain = "delegate for "+domain, domain
+	s.wanted = "delegate for " + domain
+	s.domain = domain
 	delete(c.delegates, domain)
 	for _, addr := range c.addrs {
 		if c.unreachableError(addr) != nil {

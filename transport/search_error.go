@@ -34,10 +34,12 @@ func (c *Conn) searchError(s *search) error {
 	} else if denial := c.denial(s); denial != nil {
 		return denial
 	}
+
 	transient := func(f failure) bool { return !errs.IsAny(f.err, mux.ErrTLS, leases.ErrWrongCluster) }
 	if c.cfg.FailOnMismatch && !c.reached.Load() && len(s.queue) == 0 && !slices.ContainsFunc(s.failures, transient) {
 		return errs.Errorf(leases.ErrInvalid, "%v", s.err())
 	}
+
 	mayRun := func(f failure) bool { return !errors.Is(f.err, syscall.ECONNREFUSED) }
 	if len(s.failures) > 0 && len(s.queue) == 0 && !slices.ContainsFunc(s.failures, mayRun) {
 		return errs.Errorf(ErrNoServer, "%v", s.err())
@@ -51,6 +53,7 @@ func (s *search) err() error {
 	if len(s.failures) == 0 {
 		return &leases.UnavailableError{Reason: "timed out before any node was tried"}
 	}
+
 	best := slices.MaxFunc(s.failures, func(a, b failure) int { return relevance(a.err) - relevance(b.err) }).err
 	redirect, _ := errors.AsType[*leases.NotLeaderError](best)
 	var timeout string // all hung nodes are reported together
@@ -75,7 +78,8 @@ func (s *search) err() error {
 
 	var causes []string
 	addrs := make(map[string][]string) // by cause
-	responded, advice := false, ""
+	responded := false
+	advice := ""
 	for _, f := range s.failures {
 		cause, next := errs.Split(f.err)
 		if f.timedOut {
@@ -89,13 +93,16 @@ func (s *search) err() error {
 		}
 		responded, advice = responded || f.responded, cmp.Or(advice, next)
 	}
+
 	mismatch := slices.IndexFunc(s.failures, func(f failure) bool { return errors.Is(f.err, mux.ErrTLS) })
 	if mismatch >= 0 && !responded { // it says more than a node that is down
 		best = s.failures[mismatch].err
 	}
+
 	for i, cause := range causes {
 		causes[i] = fmt.Sprintf("%s (%s)", strings.Join(addrs[cause], ", "), cause)
 	}
+
 	err := errs.Errorf(best, "no %s at %s", s.wanted, strings.Join(causes, ", "))
 	return errs.Advise(err, cmp.Or(advice, s.nextStep(best, responded)))
 }
@@ -148,6 +155,7 @@ func (c *Conn) denial(s *search) error {
 	elsewhere := slices.ContainsFunc(s.failures, func(f failure) bool {
 		return (f.responded || c.reached.Load()) && !isAccessError(f.err) && !errors.Is(f.err, leases.ErrWrongCluster)
 	})
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i, f := range slices.Backward(s.failures) {

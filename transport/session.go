@@ -104,6 +104,7 @@ func (c *Conn) openFor(
 		l = second
 		defer func() { c.releaseLink(l, err != nil && l.needsRedial(c.suspect(l))) }()
 	}
+
 	// ctx limits only the handshake. The stream outlives it.
 	streamCtx, cancel := context.WithCancelCause(c.ctx)
 	stop := context.AfterFunc(ctx, func() { cancel(context.Cause(ctx)) })
@@ -117,6 +118,7 @@ func (c *Conn) openFor(
 		cancel(nil)
 		return nil, l.openError(ctx, err)
 	}
+
 	s := &session{
 		conn: c, link: l, domain: domain, stream: stream, cancel: cancel, on: on,
 		wake: make(chan struct{}, 1), done: make(chan struct{}), inFlight: make(map[uint64]*call),
@@ -128,6 +130,7 @@ func (c *Conn) openFor(
 		cancel(nil)
 		return nil, err
 	}
+
 	s.renewInterval.Store(opened.RenewIntervalMs)
 	c.learnMembers(opened.Members)
 	if opened.ReconnectTicket != "" || c.isNew() {
@@ -147,14 +150,17 @@ func (c *Conn) openStream(
 	if c.isNew() {
 		ctx = metadata.AppendToOutgoingContext(ctx, wire.NewClientHeader, "true")
 	}
+
 	stream, err := coorddv1.NewCoorddClient(l.cc).Session(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	// A failed Send returns only EOF. Recv returns the real error.
 	stream.Send(&coorddv1.SessionRequest{
 		Open: &coorddv1.Open{Session: id[:], Cluster: c.pinnedCluster(), Domain: domain},
 	})
+
 	first, err := stream.Recv()
 	switch {
 	case err != nil:
@@ -312,12 +318,14 @@ func (s *session) extend(ctx context.Context, msgs []*coorddv1.Call) ([]error, e
 	if len(msgs) == 0 {
 		return nil, nil
 	}
+
 	start := time.Now()
 	if deadline, ok := ctx.Deadline(); ok && s.info.Shards > 0 {
 		for _, msg := range msgs {
 			msg.TimeoutMs = wire.MillisUp(max(deadline.Sub(start), time.Millisecond))
 		}
 	}
+
 	results, err := s.doBatch(ctx, msgs)
 	if err == nil && slices.Contains(results, nil) && time.Since(start) < promptRenewal {
 		s.settled.Store(true)
@@ -330,6 +338,7 @@ func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.Recla
 	if err := wire.ValidateReclaimEpoch(epoch); err != nil {
 		return nil, err
 	}
+
 	var msgs []*coorddv1.Call
 	for part := range slices.Chunk(held, wire.MaxReclaimLeases) {
 		reclaim := &coorddv1.Reclaim{Epoch: epoch, Leases: make([]*coorddv1.ReclaimLease, len(part))}
@@ -353,6 +362,7 @@ func (s *session) doBatch(ctx context.Context, msgs []*coorddv1.Call) ([]error, 
 	if err := s.enqueue(ctx, calls...); err != nil {
 		return nil, err
 	}
+
 	var each []error
 	for i, c := range calls {
 		r, err := s.wait(ctx, c)
@@ -412,6 +422,7 @@ func (s *session) push(calls []*call) (idle bool, err error) {
 	if len(s.unsent)+len(s.urgent)+len(calls) > maxUnsent {
 		return false, &leases.ExhaustedError{Resource: "calls queued for node " + s.info.Node, Limit: maxUnsent}
 	}
+
 	for _, c := range calls {
 		if c.msg.GetAcquire() != nil {
 			s.unsent = append(s.unsent, c)

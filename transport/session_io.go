@@ -36,6 +36,7 @@ func (s *session) sendQueued(limit int) {
 	if s.sending {
 		return
 	}
+
 	s.sending = true
 	for ; limit > 0 && s.hasUnsent(); limit-- {
 		msg := s.nextMessage()
@@ -49,7 +50,9 @@ func (s *session) sendQueued(limit int) {
 			return // receive gets the error
 		}
 	}
-	if s.sending = false; s.hasUnsent() {
+
+	s.sending = false
+	if s.hasUnsent() {
 		s.wakeSender()
 	}
 }
@@ -59,10 +62,13 @@ func (s *session) hasUnsent() bool { return len(s.urgent)+len(s.unsent) > 0 || s
 
 // nextMessage batches queued calls and marks them in flight. The caller must hold mu.
 func (s *session) nextMessage() *coorddv1.SessionRequest {
-	msg, size := &coorddv1.SessionRequest{
+	msg := &coorddv1.SessionRequest{
 		Calls: make([]*coorddv1.Call, 0, min(len(s.urgent)+len(s.unsent), wire.MaxCalls)),
-	}, 0
-	msg.AuthToken, s.token = s.token, ""
+	}
+
+	size := 0
+	msg.AuthToken = s.token
+	s.token = ""
 	for _, queue := range []*[]*call{&s.urgent, &s.unsent} {
 		n := 0
 		for ; n < len(*queue) && len(msg.Calls) < wire.MaxCalls && size < wire.FullMessage; n++ {
@@ -106,18 +112,21 @@ func (s *session) deliver(replies []*coorddv1.Reply) {
 	if len(replies) == 0 {
 		return
 	}
+
 	s.mu.Lock()
 	s.replies, s.concurrent = s.replies+uint64(len(replies)), len(replies) > 1
 	for _, r := range replies {
 		s.delivering = append(s.delivering, s.inFlight[r.Id])
 		delete(s.inFlight, r.Id)
 	}
+
 	s.mu.Unlock()
 	for i, c := range s.delivering {
 		if c != nil {
 			c.complete(callResult{replies[i], wire.FromStatus(replies[i].Status)})
 		}
 	}
+
 	s.delivering = wire.Dequeue(s.delivering, len(replies))
 }
 
@@ -145,18 +154,24 @@ func (s *session) end(err error) {
 		s.mu.Unlock()
 		return
 	}
+
 	s.err = err
-	sent, unsent := s.inFlight, append(s.unsent, s.urgent...)
-	s.inFlight, s.unsent, s.urgent = nil, nil, nil
+	sent := s.inFlight
+	unsent := append(s.unsent, s.urgent...)
+	s.inFlight = nil
+	s.unsent = nil
+	s.urgent = nil
 	s.mu.Unlock()
 
 	s.cancel(err)
 	for _, c := range sent {
 		c.complete(callResult{err: errs.Errorf(leases.ErrUnknownOutcome, "%v: %v", leases.ErrUnknownOutcome, err)})
 	}
+
 	for _, c := range unsent {
 		c.complete(callResult{err: errs.Errorf(leases.ErrUnavailable, "%v", err)})
 	}
+
 	s.conn.sessionEnded(s, err) // first, so that the next Open knows which member to avoid
 	close(s.done)
 }

@@ -71,9 +71,11 @@ func (c *Conn) chooseStandby(s *session, offered []string) {
 	if !s.choosesStandby() {
 		return
 	}
+
 	r.forServingNode, r.offered = s.domain == "", offered[:min(len(offered), maxMembers)]
 	addrs := slices.Clone(r.offered)
-	c.addrs, r.twin = slices.Clone(c.cfg.Addrs), ""
+	c.addrs = slices.Clone(c.cfg.Addrs)
+	r.twin = ""
 	for i, addr := range c.addrs {
 		if addr == dialAddr(s.link.addr) {
 			c.addrs[i] = s.link.addr
@@ -85,6 +87,7 @@ func (c *Conn) chooseStandby(s *session, offered []string) {
 		r.twin = twin(s.link.addr)
 		addrs = append(addrs, r.twin)
 	}
+
 	rank := func(addr string) int {
 		switch {
 		case !r.suits(addr):
@@ -98,6 +101,7 @@ func (c *Conn) chooseStandby(s *session, offered []string) {
 		}
 		return 3
 	}
+
 	rand.Shuffle(len(addrs), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
 	slices.SortStableFunc(addrs, func(a, b string) int { return rank(a) - rank(b) })
 	r.standbys = addrs
@@ -185,12 +189,14 @@ func (c *Conn) awaitStandbyLoss(ctx context.Context, limit time.Duration) bool {
 	if addrs := c.reconnect.standbys; len(addrs) > 0 && c.connected(addrs[0]) {
 		l = c.links[addrs[0]]
 	}
+
 	c.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	if l == nil || !l.cc.WaitForStateChange(ctx, connectivity.Ready) {
 		return false
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.reconnect.disturbed = time.Now()
@@ -218,7 +224,8 @@ func (s *session) refreshMembers() {
 func (c *Conn) checkStandbys(session context.Context, redial bool) (found, postponed bool) {
 	c.mu.Lock()
 	r := &c.reconnect
-	addrs, twin := r.standbys, r.twin
+	addrs := r.standbys
+	twin := r.twin
 	postponed = twin != "" && !c.connected(twin) && r.estimate > 0 && time.Since(r.disturbed) < twinDelay
 	// Members that the client seems to reach only through its balancer are dialed no more often than the twin.
 	skipMembers := twin != "" && r.membersFailed && (postponed || !redial)
@@ -274,6 +281,7 @@ func (c *Conn) checkStandby(session context.Context, addr string, redial bool) b
 	if err != nil {
 		return false
 	}
+
 	ctx, cancel := context.WithTimeout(session, handshakeTimeout)
 	defer cancel()
 	c.mu.Lock()
@@ -283,11 +291,14 @@ func (c *Conn) checkStandby(session context.Context, addr string, redial bool) b
 	if err == nil && (balanced || c.isAdvertised(addr)) {
 		err = c.verifyCluster(ctx, l)
 	}
+
 	c.mu.Lock()
-	suits, unused := c.reconnect.suits(addr), l.refs == 1
+	suits := c.reconnect.suits(addr)
+	unused := l.refs == 1
 	if c.isAdvertised(addr) && session.Err() == nil {
 		c.reconnect.membersFailed = err != nil
 	}
+
 	c.mu.Unlock()
 	c.releaseLink(l, (err != nil || !suits && redial && unused) && session.Err() == nil)
 	return err == nil && suits

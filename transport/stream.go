@@ -40,6 +40,7 @@ func readStream[R any](ctx context.Context, c *Conn, find nodeFinder, open strea
 	if err := find(ctx, func(try context.Context, l *link) error { return t.begin(ctx, try, l, open) }); err != nil {
 		return streamEndError(ctx, err)
 	}
+
 	for r := t.first; ; {
 		if err := on(r); err != nil {
 			return err
@@ -95,10 +96,14 @@ func (s *responseStream[R]) begin(ctx, try context.Context, l *link, open stream
 		cancel(nil)
 		return wire.ReadError(l.openError(try, err))
 	}
+
 	s.conn.mu.Lock()
 	l.refs++
 	s.conn.mu.Unlock()
-	s.link, s.stream, s.first, s.cancel = l, stream, first, cancel
+	s.link = l
+	s.stream = stream
+	s.first = first
+	s.cancel = cancel
 	return nil
 }
 

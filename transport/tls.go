@@ -46,6 +46,7 @@ func (t *TLS) CheckMember(host string) error {
 	if t == nil || t.pair == nil {
 		return nil
 	}
+
 	cert, err := t.pair.current()
 	if err != nil {
 		return err
@@ -56,6 +57,7 @@ func (t *TLS) CheckMember(host string) error {
 			Want: fmt.Sprintf("a member certificate for the advertised host (%v)", err),
 		}
 	}
+
 	t.pair.mu.Lock()
 	defer t.pair.mu.Unlock()
 	t.pair.memberHost = &host
@@ -101,6 +103,7 @@ func (t *TLS) Status() CertificateStatus {
 	if t == nil || t.pair == nil {
 		return CertificateStatus{}
 	}
+
 	_, err := t.pair.current()
 	t.pair.mu.Lock()
 	defer t.pair.mu.Unlock()
@@ -169,6 +172,7 @@ func LoadTokenTLS(tokenFile, caFile string) (*TLS, error) {
 	if err := ca.load(); err != nil {
 		return nil, err
 	}
+
 	pool := ca.pool.Load()
 
 	file := &rotatingToken{file: tokenFile}
@@ -214,7 +218,8 @@ func (r *rotatingCA) load() error {
 		pool.AddCert(cert)
 	}
 
-	r.read, r.certs = info, certs
+	r.read = info
+	r.certs = certs
 	r.pool.Store(pool)
 	return nil
 }
@@ -231,13 +236,16 @@ func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 			return nil, fmt.Errorf("no %s file: TLS needs a certificate, a key and a CA certificate", f.what)
 		}
 	}
+
 	pair := &keyPair{certFile: certFile, keyFile: keyFile, ca: rotatingCA{file: caFile}}
 	if err := pair.ca.load(); err != nil {
 		return nil, err
 	}
+
 	pool := pair.ca.pool.Load()
 
-	if pair.reload(); pair.loaded == nil {
+	pair.reload()
+	if pair.loaded == nil {
 		return nil, pair.readErr
 	}
 	if _, err := pair.current(); err != nil {
@@ -267,6 +275,7 @@ func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 			},
 		},
 	}
+
 	t.Server.GetConfigForClient = t.serverConfig
 
 	return t, nil
@@ -277,12 +286,14 @@ func readCA(file string) ([]*x509.Certificate, error) {
 	if err != nil {
 		return nil, fmt.Errorf("CA: %w", err)
 	}
+
 	var certs []*x509.Certificate
 	found := false
 	var expired error
 	for {
 		var block *pem.Block
-		if block, data = pem.Decode(data); block == nil {
+		block, data = pem.Decode(data)
+		if block == nil {
 			break
 		}
 		if block.Type != "CERTIFICATE" {
@@ -299,6 +310,7 @@ func readCA(file string) ([]*x509.Certificate, error) {
 		}
 		found = true
 	}
+
 	switch {
 	case found && bytes.Contains(data, []byte("-----BEGIN")): // the rest would no longer be trusted
 		return nil, fmt.Errorf("CA file %s: its last certificate is incomplete; copy the file again", file)
@@ -378,11 +390,14 @@ func (k *keyPair) reload() {
 		(k.retryAt.IsZero() || time.Now().Before(k.retryAt)) {
 		return
 	}
-	k.read, k.retryAt = now, time.Time{}
+
+	k.read = now
+	k.retryAt = time.Time{}
 	cert, err := readKeyPair(k.certFile, k.keyFile)
 	if _, unreadable := errors.AsType[*fs.PathError](err); unreadable {
 		k.retryAt = time.Now().Add(time.Second)
 	}
+
 	caErr := k.ca.load() // an unusable CA file must not block a renewal
 
 	k.mu.Lock()
@@ -396,6 +411,7 @@ func (k *keyPair) reload() {
 	if caErr != nil && k.retryAt.IsZero() {
 		k.retryAt = time.Now().Add(time.Second)
 	}
+
 	k.readErr = cmp.Or(err, caErr)
 }
 
@@ -424,8 +440,12 @@ func (k *keyPair) replace(cert *tls.Certificate, roots *x509.CertPool) (err erro
 	if err != nil {
 		return fmt.Errorf("certificate file %s: %w", k.certFile, err)
 	}
-	k.loaded, k.roots, k.expiring = cert, roots, expiring
-	k.trusted, k.retryAt = k.trusted || chainErr == nil, time.Time{}
+
+	k.loaded = cert
+	k.roots = roots
+	k.expiring = expiring
+	k.trusted = k.trusted || chainErr == nil
+	k.retryAt = time.Time{}
 	return nil
 }
 
@@ -438,6 +458,7 @@ func firstToExpire(cert *tls.Certificate, roots *x509.CertPool) (*x509.Certifica
 	if time.Now().Before(cert.Leaf.NotBefore) { // the issuer's clock is ahead
 		opts.CurrentTime = cert.Leaf.NotBefore
 	}
+
 	presented := []*x509.Certificate{cert.Leaf}
 	for _, der := range cert.Certificate[1:] {
 		if ca, err := x509.ParseCertificate(der); err == nil {
@@ -445,6 +466,7 @@ func firstToExpire(cert *tls.Certificate, roots *x509.CertPool) (*x509.Certifica
 			presented = append(presented, ca)
 		}
 	}
+
 	chains, err := cert.Leaf.Verify(opts)
 	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
 		presented = append(presented, invalid.Cert)
@@ -476,10 +498,12 @@ func readKeyPair(certFile, keyFile string) (*tls.Certificate, error) {
 	if err != nil {
 		return nil, fmt.Errorf("certificate: %w", err)
 	}
+
 	keyPEM, err := os.ReadFile(keyFile)
 	if err != nil {
 		return nil, fmt.Errorf("key: %w", err)
 	}
+
 	cert, err := tls.X509KeyPair(certPEM, keyPEM)
 	if err != nil {
 		return nil, fmt.Errorf(

@@ -53,12 +53,14 @@ func (r *rotatingToken) load() error {
 	if r.read != nil && unchanged(r.read, now) {
 		return nil
 	}
+
 	data, err := os.ReadFile(r.file)
 	switch token := strings.TrimSpace(string(data)); {
 	case validToken.MatchString(token):
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		r.token, r.read = token, now
+		r.token = token
+		r.read = now
 		return nil
 	case strings.Contains(r.file, ".eyJ"): // the start of a JWT's payload, which must stay out of logs
 		return errors.New("the token file's name is itself a token: write it to a file and pass that file's name")

@@ -24,10 +24,12 @@ func (c *Conn) Topics() topics.Backend { return topicBackend{c} }
 // Publish implements topics.Backend. If the response is lost, it retries at the next node only for
 // a message with an ID, because any other would be duplicated.
 func (c topicBackend) Publish(ctx context.Context, p topics.Publish, want peers.Confirmation) (peers.Receipt, error) {
-	request, final := wire.ToPublishRequest(p, want), isFinalForWrite
+	request := wire.ToPublishRequest(p, want)
+	final := isFinalForWrite
 	if p.ID.IsZero() {
 		final = func(err error) bool { return isFinalForWrite(err) || errors.Is(err, leases.ErrUnknownOutcome) }
 	}
+
 	r, err := c.write(ctx, final, func(ctx context.Context, l *link) (peers.Receipt, error) {
 		resp, err := coorddv1.NewTopicsClient(l.cc).Publish(ctx, request)
 		if err != nil {

@@ -20,12 +20,14 @@ func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, o
 	if err := wire.ValidateWatch(prefix, from); err != nil {
 		return err
 	}
+
 	open := func(
 		ctx context.Context, cc grpc.ClientConnInterface,
 	) (grpc.ServerStreamingClient[coorddv1.WatchResponse], error) {
 		return coorddv1.NewCoorddClient(cc).Watch(ctx,
 			&coorddv1.WatchRequest{Prefix: prefix, Epoch: from.Epoch, Revision: from.Revision})
 	}
+
 	w := &watch{conn: c, domain: leases.DomainOf(prefix)}
 	stopped := false
 	err := readStream(ctx, c, w.find, open, func(r *coorddv1.WatchResponse) error {
@@ -77,6 +79,7 @@ func (w *watch) find(ctx context.Context, begin func(context.Context, *link) err
 		}
 		return err
 	}
+
 	var err error
 	if w.domain != "" {
 		err = c.searchFor(ctx, w.domain, visit)

@@ -80,9 +80,12 @@ func (c Clock) Merge(o Clock) Clock {
 	case Before:
 		return o
 	}
-	a, b := c.entries, o.entries
+
+	a := c.entries
+	b := o.entries
 	out := make([]Entry, len(a)+len(b)-common(a, b))
-	i, j := 0, 0
+	i := 0
+	j := 0
 	for k := range out {
 		switch e := &out[k]; {
 		case j == len(b):
@@ -93,7 +96,8 @@ func (c Clock) Merge(o Clock) Clock {
 			j++
 		case a[i].Actor == b[j].Actor: // common case
 			e.Actor, e.Counter = a[i].Actor, max(a[i].Counter, b[j].Counter)
-			i, j = i+1, j+1
+			i = i + 1
+			j = j + 1
 		case a[i].Actor.Compare(b[j].Actor) < 0:
 			*e = a[i]
 			i++
@@ -110,7 +114,9 @@ func common(a, b []Entry) int {
 	n := 0
 	for i, j := 0, 0; i < len(a) && j < len(b); {
 		if a[i].Actor == b[j].Actor {
-			n, i, j = n+1, i+1, j+1
+			n = n + 1
+			i = i + 1
+			j = j + 1
 		} else if a[i].Actor.Compare(b[j].Actor) < 0 {
 			i++
 		} else {
@@ -140,14 +146,18 @@ func (o Order) String() string {
 // one more. This is a partial order (Mattern 1989).
 func (c Clock) Compare(o Clock) Order {
 	var less, more bool // some entry of c is lower, or higher, than in o
-	a, b := c.entries, o.entries
-	i, j := 0, 0
+	a := c.entries
+	b := o.entries
+	i := 0
+	j := 0
 	for i < len(a) && j < len(b) && !(less && more) {
-		x, y := &a[i], &b[j]
+		x := &a[i]
+		y := &b[j]
 		if x.Actor == y.Actor { // common case
 			less = less || x.Counter < y.Counter
 			more = more || x.Counter > y.Counter
-			i, j = i+1, j+1
+			i = i + 1
+			j = j + 1
 		} else if x.Actor.Compare(y.Actor) < 0 {
 			more = true
 			i++
@@ -156,6 +166,7 @@ func (c Clock) Compare(o Clock) Order {
 			j++
 		}
 	}
+
 	less, more = less || j < len(b), more || i < len(a)
 	switch {
 	case less && more:

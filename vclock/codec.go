@@ -31,6 +31,7 @@ func ReadContext(b []byte, limit int) (Context, []byte, error) {
 	if err != nil {
 		return Context{}, nil, fmt.Errorf("context: %w", err)
 	}
+
 	intervals := make([]Interval, 0, min(n, len(b)/18+1))
 	for range n {
 		var i Interval
@@ -120,6 +121,7 @@ func ReadClock(b []byte, limit int) (Clock, []byte, error) {
 	if err != nil {
 		return Clock{}, nil, fmt.Errorf("clock: %w", err)
 	}
+
 	all := make([]Entry, 0, min(n, len(b)/17+1))
 	for range n {
 		var d Dot

@@ -88,13 +88,17 @@ func (c Context) Union(o Context) Context {
 	case c.IsEmpty():
 		return o
 	}
+
 	all := make([]Interval, 0, len(c.intervals)+len(o.intervals))
-	a, b := c.intervals, o.intervals
+	a := c.intervals
+	b := o.intervals
 	for len(a) > 0 && len(b) > 0 {
 		if cmp.Or(a[0].Actor.Compare(b[0].Actor), cmp.Compare(a[0].From, b[0].From)) <= 0 {
-			all, a = append(all, a[0]), a[1:]
+			all = append(all, a[0])
+			a = a[1:]
 		} else {
-			all, b = append(all, b[0]), b[1:]
+			all = append(all, b[0])
+			b = b[1:]
 		}
 	}
 	return Context{coalesce(append(append(all, a...), b...))}
@@ -105,6 +109,7 @@ func (c Context) Minus(o Context) Context {
 	if o.IsEmpty() || c.IsEmpty() {
 		return c
 	}
+
 	var out []Interval
 	cuts := o.intervals
 	for _, i := range c.intervals {

@@ -27,11 +27,13 @@ func (c *Clock) UnmarshalJSON(b []byte) error {
 	if string(b) == "null" {
 		return nil
 	}
+
 	d := json.NewDecoder(bytes.NewReader(b))
 	d.UseNumber()
 	if t, err := d.Token(); err != nil || t != json.Delim('{') {
 		return fmt.Errorf("clock: %w JSON: want an object that maps actors to counters", ErrMalformed)
 	}
+
 	var all []Entry
 	for d.More() {
 		if len(all) == MaxEntries {
@@ -46,10 +48,12 @@ func (c *Clock) UnmarshalJSON(b []byte) error {
 	if _, err := d.Token(); err != nil || d.InputOffset() != int64(len(b)) {
 		return fmt.Errorf("clock: %w JSON: want exactly one object", ErrMalformed)
 	}
+
 	clock := NewClock(all...)
 	if clock.Len() != len(all) {
 		return fmt.Errorf("clock: %w: duplicate actor", ErrMalformed)
 	}
+
 	*c = clock
 	return nil
 }
@@ -60,15 +64,18 @@ func nextEntry(d *json.Decoder) (Entry, error) {
 	if err != nil {
 		return Entry{}, fmt.Errorf("%w JSON: %w", ErrMalformed, err)
 	}
+
 	name, _ := key.(string)
 	a, err := ParseActor(name)
 	if err != nil {
 		return Entry{}, err
 	}
+
 	value, err := d.Token()
 	if err != nil {
 		return Entry{}, fmt.Errorf("%w JSON: %w", ErrMalformed, err)
 	}
+
 	number, _ := value.(json.Number)
 	n, err := parseCounter(number.String())
 	return Entry{a, n}, err

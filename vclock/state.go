@@ -25,11 +25,14 @@ func (s State[V]) IsZero() bool { return len(s.Versions) == 0 && s.Context.IsEmp
 // its dot. Join is idempotent, commutative and associative.
 func (s State[V]) Join(o State[V]) State[V] {
 	var all []Version[V]
-	a, b := s.Versions, o.Versions
+	a := s.Versions
+	b := o.Versions
 	for len(a) > 0 || len(b) > 0 {
 		switch c := compareHeads(a, b); {
 		case c == 0:
-			all, a, b = append(all, a[0]), a[1:], b[1:]
+			all = append(all, a[0])
+			a = a[1:]
+			b = b[1:]
 		case c < 0:
 			if !o.Context.Has(a[0].Dot) {
 				all = append(all, a[0])

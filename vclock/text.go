@@ -71,10 +71,12 @@ func ParseClock(s string, limit int) (Clock, error) {
 	if s == "" {
 		return Clock{}, nil
 	}
+
 	n := strings.Count(s, ",") + 1
 	if allowed := clampLimit(limit); n > allowed {
 		return Clock{}, fmt.Errorf("clock: %w: %d entries exceed the limit of %d", ErrMalformed, n, allowed)
 	}
+
 	all := make([]Entry, 0, min(n, len(s)/len("00112233445566778899aabbccddeeff:1")+1))
 	for part := range strings.SplitSeq(s, ",") {
 		d, err := ParseDot(part)
@@ -124,16 +126,19 @@ func ParseContext(s string, limit int) (Context, error) {
 	if len(s) > limit {
 		return Context{}, fmt.Errorf("context: %w: %d bytes exceed the limit of %d", ErrMalformed, len(s), limit)
 	}
+
 	encoded, known := strings.CutPrefix(s, contextVersion)
 	if !known {
 		return Context{}, fmt.Errorf("context: %w text %.40q: want the prefix %q", ErrMalformed, s, contextVersion)
 	}
+
 	// The decoder would skip line breaks.
 	b, err := contextText.DecodeString(encoded)
 	if err != nil || strings.ContainsAny(encoded, "\r\n") {
 		return Context{}, fmt.Errorf("context: %w text %.40q: want URL-safe base64 without padding after %q",
 			ErrMalformed, s, contextVersion)
 	}
+
 	c, rest, err := ReadContext(b, MaxEntries)
 	if err != nil {
 		return Context{}, err

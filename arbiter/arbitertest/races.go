@@ -31,7 +31,8 @@ func concurrently(n int, f func(i int) error) error {
 // In each round, all writers race from the same version.
 func checkRace(f *fixture) {
 	for from := range arbiter.Version(rounds) {
-		writes, results := make([]arbiter.Write, writers), make([]error, writers)
+		writes := make([]arbiter.Write, writers)
+		results := make([]error, writers)
 		for i := range writes {
 			writes[i] = newWrite(fmt.Sprintf("writer %d", i))
 		}
@@ -100,6 +101,7 @@ func (o *observer) load(ctx context.Context) (arbiter.Register, error) {
 		return r, fmt.Errorf("version %d: loaded nonce %v, but the acknowledged write had nonce %v",
 			r.Version, r.Nonce, nonce)
 	}
+
 	o.observe(r.Version)
 	return r, nil
 }
@@ -118,6 +120,7 @@ func (o *observer) write(ctx context.Context, from arbiter.Version) error {
 		o.observe(u.Found.Version) // overtaken by too many writes to tell who won
 		return nil
 	}
+
 	c, err := asConflict(err)
 	if err != nil {
 		return err
@@ -125,6 +128,7 @@ func (o *observer) write(ctx context.Context, from arbiter.Version) error {
 	if c.Found.Version <= from {
 		return fmt.Errorf("conflict from version %d: found version %d", from, c.Found.Version)
 	}
+
 	o.observe(c.Found.Version)
 	return nil
 }

@@ -55,6 +55,7 @@ func open(c Config, base *http.Transport) (*Store, error) {
 	case !containerName.MatchString(c.Container):
 		return nil, errors.New("invalid container: want 3 to 63 lowercase letters, digits and hyphens")
 	}
+
 	name, address := "Azure Blob container "+c.Container+" in "+c.Account, "https://"+c.Account+".blob.core.windows.net"
 	if c.Endpoint != "" {
 		u, err := remote.ParseEndpoint(c.Endpoint)
@@ -68,10 +69,12 @@ func open(c Config, base *http.Transport) (*Store, error) {
 		}
 		name, address = name+" at "+u.Host, strings.TrimSuffix(u.String(), "/")
 	}
+
 	network := remote.Client(remote.NewPool(base))
 	options := &container.ClientOptions{ClientOptions: azcore.ClientOptions{
 		Transport: network, Retry: policy.RetryOptions{MaxRetries: -1},
 	}}
+
 	// By default, one 503 adds a round trip to every write for a minute.
 	options.ExpectContinueBehavior.Mode = container.ExpectContinueModeOff
 	return &Store{
@@ -106,10 +109,13 @@ func (c Config) client(
 			return client, never, err
 		})
 	}
-	source, workload := "a managed identity or the Azure CLI", os.Getenv("AZURE_FEDERATED_TOKEN_FILE") != ""
+
+	source := "a managed identity or the Azure CLI"
+	workload := os.Getenv("AZURE_FEDERATED_TOKEN_FILE") != ""
 	if workload {
 		source = "Microsoft Entra workload identity"
 	}
+
 	network := remote.Transport(base)
 	network.DisableKeepAlives = true // fetches are far apart
 	return remote.NewCredential(source, func(ctx context.Context) (*container.Client, time.Time, error) {

@@ -54,7 +54,8 @@ func (s *Store) Keys(ctx context.Context) (keys []string, _ error) {
 				keys = append(keys, key)
 			}
 		}
-		if options.Marker = page.NextMarker; value(page.NextMarker) == "" {
+		options.Marker = page.NextMarker
+		if value(page.NextMarker) == "" {
 			return keys, nil
 		}
 	}
@@ -92,6 +93,7 @@ func (s *Store) checkHistory(ctx context.Context) check.Finding {
 	if err != nil {
 		return check.Warn(name, "not checked: %v", err)
 	}
+
 	for _, b := range value(page.Segment).BlobItems {
 		if value(b.Deleted) || value(b.VersionID) != "" {
 			return check.Warn(name, "each write adds a billed copy; turn off versioning and soft delete for blobs")

@@ -81,6 +81,7 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	if err := arbiter.Validate(key, w.Data); err != nil {
 		return err
 	}
+
 	var (
 		next          = arbiter.Register{Version: cmp.Or(w.Version, from+1), Nonce: w.Nonce, Data: w.Data}
 		found         stored
@@ -91,11 +92,13 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 		found.revision = s.etags[key]
 		s.mu.Unlock()
 	}
+
 	_, err := s.calls.Do(ctx, func(ctx context.Context) (remote.Outcome, error) {
 		for range remote.MaxTries {
 			if remote.Matches(found.Register, from, w) {
 				outcome, err := s.put(key, found.etag, next, &applied)(ctx)
-				if lost = lost || outcome == remote.Lost; err != nil || applied {
+				lost = lost || outcome == remote.Lost
+				if err != nil || applied {
 					return outcome, err
 				}
 			}
@@ -107,12 +110,14 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 		}
 		return remote.Rejected, errors.New("write condition failed although the blob has the expected version")
 	})
+
 	switch {
 	case err != nil:
 		return remote.Failed(key, err, lost)
 	case applied:
 		return nil
 	}
+
 	r, err := found.decode(key)
 	return remote.Resolve(key, from, w, r, err, lost)
 }
@@ -181,7 +186,8 @@ func (s *Store) put(key string, etag *azcore.ETag, r arbiter.Register, applied *
 		if bloberror.HasCode(err, bloberror.ConditionNotMet, bloberror.BlobAlreadyExists, bloberror.BlobNotFound) {
 			return nil
 		}
-		if *applied = err == nil; *applied && response.ETag != nil {
+		*applied = err == nil
+		if *applied && response.ETag != nil {
 			s.remember(key, r, response.ETag)
 		}
 		return err

@@ -45,6 +45,7 @@ func Run(ctx context.Context, s Store, limits Limits) Report {
 			Fail("settings", "no response within %v; check the address and the network", settingsTimeout),
 		}
 	}
+
 	r.Findings = append(r.Findings, checkReads(ctx, s, limits, &r))
 	if r.Reads > 0 {
 		r.Findings = append(r.Findings, checkWrites(ctx, s))
@@ -63,6 +64,7 @@ func checkReads(ctx context.Context, s Store, limits Limits, r *Report) Finding 
 		}
 		times = append(times, time.Since(begin).Round(time.Microsecond))
 	}
+
 	slices.Sort(times)
 	r.Reads, r.Min, r.Median, r.Max = len(times), times[0], times[len(times)/2], times[len(times)-1]
 	summary := fmt.Sprintf("%d reads took %v to %v, median %v", r.Reads, r.Min, r.Max, r.Median)

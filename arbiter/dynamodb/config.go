@@ -50,6 +50,7 @@ func open(
 	case c.Timeout < 0:
 		return nil, fmt.Errorf("invalid timeout %v: must not be negative", c.Timeout)
 	}
+
 	var at string
 	if c.Endpoint != "" {
 		u, err := remote.ParseEndpoint(c.Endpoint)
@@ -58,6 +59,7 @@ func open(
 		}
 		at = " at " + u.Host
 	}
+
 	more = append(more, config.WithRegion(c.Region), config.WithSharedConfigProfile(c.Profile),
 		config.WithLogger(logging.Nop{}))
 	sdkConfig, err := config.LoadDefaultConfig(ctx, more...)
@@ -67,6 +69,7 @@ func open(
 	if sdkConfig.Region == "" {
 		return nil, errors.New("no AWS region: specify one, set AWS_REGION or add a region to the profile")
 	}
+
 	buildable, ok := sdkConfig.HTTPClient.(*awshttp.BuildableClient) // has AWS_CA_BUNDLE
 	if !ok {
 		buildable = awshttp.NewBuildableClient()
@@ -74,11 +77,13 @@ func open(
 	if rt == nil {
 		rt = remote.NewPool(buildable.GetTransport())
 	}
+
 	client := remote.Client(rt)
 	s := &Store{table: c.Table, credentials: newCredentials(sdkConfig, more), calls: remote.NewCaller(remote.Options{
 		Name: "DynamoDB table " + c.Table + " in " + sdkConfig.Region + at, Provider: arbiter.AWS,
 		Timeout: c.Timeout, Log: c.Log, Clock: c.Clock, DropIdle: client.CloseIdleConnections,
 	})}
+
 	s.client = sdk.NewFromConfig(sdkConfig, func(o *sdk.Options) {
 		o.Retryer = aws.NopRetryer{}
 		o.RetryMaxAttempts = 0

@@ -55,15 +55,18 @@ func decode(key string, i item) (arbiter.Register, error) {
 	if len(i) == 0 {
 		return arbiter.Register{}, nil
 	}
+
 	var r arbiter.Register
 	n, _ := i[versionAttribute].(*types.AttributeValueMemberN)
 	if n == nil {
 		return r, invalidAttribute(i, versionAttribute, "a positive integer")
 	}
+
 	v, err := strconv.ParseUint(n.Value, 10, 64)
 	if err != nil || v == 0 {
 		return r, invalidAttribute(i, versionAttribute, "a positive integer")
 	}
+
 	nonce, _ := i[nonceAttribute].(*types.AttributeValueMemberS)
 	if nonce == nil || len(nonce.Value) != hex.EncodedLen(len(r.Nonce)) {
 		return r, invalidAttribute(i, nonceAttribute, "a string of 32 hexadecimal digits")
@@ -71,10 +74,12 @@ func decode(key string, i item) (arbiter.Register, error) {
 	if _, err := hex.Decode(r.Nonce[:], []byte(nonce.Value)); err != nil {
 		return r, invalidAttribute(i, nonceAttribute, "a string of 32 hexadecimal digits")
 	}
+
 	value, _ := i[valueAttribute].(*types.AttributeValueMemberS)
 	if value == nil {
 		return r, invalidAttribute(i, valueAttribute, "a string")
 	}
+
 	r.Version, r.Data = arbiter.Version(v), []byte(value.Value)
 	sum, _ := i[checksumAttribute].(*types.AttributeValueMemberS)
 	if sum == nil {

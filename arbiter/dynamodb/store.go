@@ -57,6 +57,7 @@ func (s *Store) Load(ctx context.Context, key string) (arbiter.Register, error) 
 	}); err != nil {
 		return arbiter.Register{}, arbiter.Unreachable(key, err)
 	}
+
 	r, err := decode(key, item)
 	if errors.Is(err, arbiter.ErrNotRegister) {
 		return arbiter.Register{}, arbiter.Unreachable(key, err)
@@ -69,24 +70,29 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	if err := arbiter.Validate(key, w.Data); err != nil {
 		return err
 	}
+
 	in := &sdk.PutItemInput{
 		TableName:                           &s.table,
 		Item:                                encode(key, cmp.Or(w.Version, from+1), w),
 		ReturnValuesOnConditionCheckFailure: types.ReturnValuesOnConditionCheckFailureAllOld,
 	}
+
 	setCondition(in, from, w.Replaces)
 	var (
 		failed bool // the write condition failed
 		item   item
 	)
+
 	lost, err := s.do(ctx, func(ctx context.Context) error {
 		_, err := s.client.PutItem(ctx, in)
 		if c, ok := errors.AsType[*types.ConditionalCheckFailedException](err); ok {
-			failed, item = true, c.Item
+			failed = true
+			item = c.Item
 			return nil
 		}
 		return err
 	})
+
 	switch {
 	case err != nil:
 		return remote.Failed(key, err, lost)
@@ -106,6 +112,7 @@ func setCondition(in *sdk.PutItemInput, from arbiter.Version, nonce arbiter.Nonc
 		in.ExpressionAttributeNames = map[string]string{"#key": keyAttribute}
 		return
 	}
+
 	in.ConditionExpression = aws.String("#version = :from")
 	in.ExpressionAttributeNames = map[string]string{"#version": versionAttribute}
 	in.ExpressionAttributeValues = item{":from": number(from)}
@@ -121,6 +128,7 @@ func (s *Store) Keys(ctx context.Context) (keys []string, _ error) {
 	in := &sdk.ScanInput{
 		TableName: &s.table, ConsistentRead: aws.Bool(true), ProjectionExpression: aws.String(keyAttribute),
 	}
+
 	for {
 		page, err := admin(ctx, s.client.Scan, in)
 		if err != nil {
@@ -133,7 +141,8 @@ func (s *Store) Keys(ctx context.Context) (keys []string, _ error) {
 			}
 			keys = append(keys, key.Value)
 		}
-		if in.ExclusiveStartKey = page.LastEvaluatedKey; len(page.LastEvaluatedKey) == 0 {
+		in.ExclusiveStartKey = page.LastEvaluatedKey
+		if len(page.LastEvaluatedKey) == 0 {
 			return keys, nil
 		}
 	}

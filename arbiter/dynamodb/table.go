@@ -63,6 +63,7 @@ func (s *Store) Create(ctx context.Context) error {
 	} else if !notReady(err) {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeoutCause(ctx, tableTimeout, fmt.Errorf("not ready after %v", tableTimeout))
 	defer cancel()
 	for _, step := range []func(context.Context) error{s.create, s.checkActive, s.enableRecovery, read} {
@@ -156,12 +157,15 @@ func validateKey(t *types.TableDescription) error {
 	for _, a := range t.AttributeDefinitions {
 		kinds[aws.ToString(a.AttributeName)] = a.AttributeType
 	}
+
 	var found []string
 	for _, k := range t.KeySchema {
 		name := aws.ToString(k.AttributeName)
 		found = append(found, fmt.Sprintf("%s %s (%s)", k.KeyType, name, kinds[name]))
 	}
-	got, want := strings.Join(found, ", "), fmt.Sprintf("HASH %s (S)", keyAttribute)
+
+	got := strings.Join(found, ", ")
+	want := fmt.Sprintf("HASH %s (S)", keyAttribute)
 	if got != want {
 		return errs.Errorf(nil, "key is %s, want %s; a table's key cannot be changed, so use a different table",
 			got, want)

@@ -78,9 +78,11 @@ func (q *waitQueue) takeBatch(c *call) batch {
 	if !q.remove(c) {
 		return nil
 	}
+
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	b, size := batch{c}, c.size()
+	b := batch{c}
+	size := c.size()
 	q.calls = slices.DeleteFunc(q.calls, func(next *call) bool {
 		if len(b) == maxBatch || time.Since(next.began) < batchAfter || size+next.size() > maxBatchBytes {
 			return false
@@ -103,10 +105,12 @@ func (b batch) run(exec func(context.Context, []*statement) response) {
 	// All members lock rows in the same order, so their batches cannot deadlock.
 	slices.SortStableFunc(b, func(x, y *call) int { return cmp.Compare(x.key, y.key) })
 	var ended atomic.Int32
-	shared, statements := len(b) > 1, []*statement{{sql: beginSQL}}
+	shared := len(b) > 1
+	statements := []*statement{{sql: beginSQL}}
 	if shared {
 		statements[0].sql += lockTimeoutSQL
 	}
+
 	for _, c := range b {
 		statements = append(statements, c.statements...)
 		defer context.AfterFunc(c.ctx, func() {
@@ -115,10 +119,13 @@ func (b batch) run(exec func(context.Context, []*statement) response) {
 			}
 		})()
 	}
+
 	all := exec(ctx, statements)
-	if all.shared = shared; all.err == nil {
+	all.shared = shared
+	if all.err == nil {
 		all.results = all.results[1:]
 	}
+
 	for _, c := range b {
 		own := all
 		if n := len(c.statements); all.err == nil {

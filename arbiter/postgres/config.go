@@ -70,11 +70,13 @@ func Open(c Config) (*Store, error) {
 	case !slices.Contains([]string{"", "any", "primary", "read-write"}, c.Params.Get("target_session_attrs")):
 		return nil, errors.New("invalid target_session_attrs: a standby returns stale data; want primary or read-write")
 	}
+
 	for name := range c.Params {
 		if !slices.Contains(Parameters(), name) {
 			return nil, fmt.Errorf("unsupported parameter %.30q; want %s", name, strings.Join(Parameters(), ", "))
 		}
 	}
+
 	config, err := pgxpool.ParseConfig(c.url())
 	if err != nil {
 		if e, ok := errors.AsType[*pgconn.ParseConfigError](err); ok {
@@ -82,14 +84,17 @@ func Open(c Config) (*Store, error) {
 		}
 		return nil, err
 	}
+
 	source := "PGPASSWORD or the PostgreSQL password file"
 	if c.PasswordFile != "" {
 		source = "password file " + c.PasswordFile
 	}
+
 	s := &Store{
 		table: pgx.Identifier(strings.Split(c.Table, ".")).Sanitize(), login: remote.NewCredential(source, c.load),
 		used: make(chan struct{}, 1),
 	}
+
 	config.MaxConnLifetimeJitter = config.MaxConnLifetime / 2
 	// A login that hangs keeps its place in the pool, even after the server has recovered.
 	timeout := &config.ConnConfig.ConnectTimeout
@@ -100,12 +105,14 @@ func Open(c Config) (*Store, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s.pool.Store(pool)
 	name := fmt.Sprintf("PostgreSQL table %s in %s at %s",
 		c.Table, c.Database, net.JoinHostPort(strings.ToLower(c.Host), c.Port))
 	s.calls = remote.NewCaller(remote.Options{
 		Name: name, Timeout: c.Timeout, Log: c.Log, DropIdle: func() { s.pool.Load().Reset() },
 	})
+
 	ctx, stop := context.WithCancel(context.Background())
 	s.stopResizer = stop
 	if c.Params.Get("pool_max_conns") != "" {
@@ -121,17 +128,20 @@ func (c Config) url() string {
 	if ip, _ := netip.ParseAddr(c.Host); ip.IsLoopback() || c.Host == "localhost" {
 		mode = "prefer"
 	}
+
 	q := url.Values{
 		"sslmode":                 {cmp.Or(os.Getenv("PGSSLMODE"), mode)},
 		"pool_max_conns":          {fmt.Sprint(minConns)},
 		"pool_max_conn_idle_time": {"1m"},
 		"application_name":        {"coordd"},
 	}
+
 	for name := range c.Params {
 		if value := c.Params.Get(name); value != "" {
 			q.Set(name, value)
 		}
 	}
+
 	query := strings.ReplaceAll(q.Encode(), "+", "%20") // libpq does not read + as a space
 	u := url.URL{Scheme: "postgres", Host: net.JoinHostPort(c.Host, c.Port), Path: "/" + c.Database, RawQuery: query}
 	if c.User != "" {
@@ -157,13 +167,16 @@ func (s *Store) beforeConnect(ctx context.Context, c *pgx.ConnConfig) error {
 	if err != nil {
 		return err
 	}
+
 	login = login.Copy()
-	login.RuntimeParams, login.ConnectTimeout = c.RuntimeParams, c.ConnectTimeout
+	login.RuntimeParams = c.RuntimeParams
+	login.ConnectTimeout = c.ConnectTimeout
 	c.Config = *login // as a whole, because the client certificate is in an unexported field
 	c.LookupFunc = hostaddr.Lookup
 	if at := s.poolerAt.Load(); at == nil || time.Since(*at) > poolerPeriod {
 		maps.Copy(c.RuntimeParams, tcpSettings)
 	}
+
 	// After a timeout, pgx dials again to cancel the query. That adds load to a slow server, and can
 	// make a commit visible before a synchronous standby has it. statement_timeout ends the query.
 	var connected atomic.Bool
@@ -171,6 +184,7 @@ func (s *Store) beforeConnect(ctx context.Context, c *pgx.ConnConfig) error {
 		connected.Store(true)
 		return nil
 	}
+
 	c.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
 		if connected.Load() {
 			return nil, errors.ErrUnsupported

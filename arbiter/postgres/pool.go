@@ -65,10 +65,12 @@ func (s *Store) resize(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, remote.AdminTimeout)
 	defer cancel()
 	limit, err := s.connectionLimit(ctx)
-	config, size := s.pool.Load().Config(), int32(s.poolSize(limit))
+	config := s.pool.Load().Config()
+	size := int32(s.poolSize(limit))
 	if err != nil || size == config.MaxConns {
 		return err
 	}
+
 	config.MaxConns = size
 	next, err := pgxpool.NewWithConfig(ctx, config)
 	if err != nil {
@@ -81,6 +83,7 @@ func (s *Store) resize(ctx context.Context) error {
 		next.Close()
 		return err
 	}
+
 	s.pool.Swap(next).Close()
 	return nil
 }
@@ -110,10 +113,12 @@ func (s *Store) checkConnections(ctx context.Context) check.Finding {
 	if err != nil {
 		return check.Warn(name, "cannot read the limit: %v", err)
 	}
+
 	available, err := s.queryInt(ctx, availableSQL)
 	if err != nil {
 		return check.Warn(name, "cannot count them: %v", err)
 	}
+
 	const summary = "%d members and a command need up to %d (%d each), and %d are available"
 	size := s.poolSize(limit)
 	need, available := (usualMembers+1)*size, max(min(available, limit), 0)

@@ -105,9 +105,11 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	if err := arbiter.Validate(key, w.Data); err != nil {
 		return err
 	}
+
 	next := arbiter.Register{Version: cmp.Or(w.Version, from+1), Nonce: w.Nonce, Data: w.Data}
 	checksum := []byte(remote.Checksum(key, next))
-	sql, args := insertSQL, [][]byte{
+	sql := insertSQL
+	args := [][]byte{
 		[]byte(key), fmt.Append(nil, next.Version), w.Nonce[:], append([]byte{}, w.Data...), checksum,
 	}
 	if from > 0 {
@@ -117,8 +119,10 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 		}
 		sql, args = updateSQL, append(args, fmt.Append(nil, from), replaces)
 	}
+
 	// The read is a second statement so that it sees a concurrent write that the first waited for.
-	write, read := s.statement(sql, args...), s.statement(selectSQL, []byte(key), checksum, w.Nonce[:])
+	write := s.statement(sql, args...)
+	read := s.statement(selectSQL, []byte(key), checksum, w.Nonce[:])
 	lost, err := s.calls.Do(ctx, s.sharedTransaction(&s.writes, key, write, read))
 	switch {
 	case err != nil:
@@ -126,6 +130,7 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	case write.result.CommandTag.RowsAffected() > 0:
 		return nil
 	}
+
 	found, err := decode(key, read.result.Rows, args[3])
 	return remote.Resolve(key, from, w, found, err, lost)
 }
@@ -140,13 +145,17 @@ func decode(key string, rows [][][]byte, omitted []byte) (r arbiter.Register, _ 
 	if len(rows) == 0 {
 		return r, nil
 	}
+
 	row := rows[0]
 	version, err := strconv.ParseUint(string(row[0]), 10, 64)
 	if err != nil || version == 0 || len(rows) > 1 {
 		return r, fmt.Errorf("row is %w: another program wrote it, so use a different table", arbiter.ErrNotRegister)
 	}
+
 	copy(r.Nonce[:], row[1])
-	if r.Version, r.Data = arbiter.Version(version), row[2]; r.Data == nil {
+	r.Version = arbiter.Version(version)
+	r.Data = row[2]
+	if r.Data == nil {
 		r.Data = omitted
 	}
 	return remote.Verify(key, r, string(row[3]))
@@ -208,11 +217,13 @@ func (s *Store) execute(ctx context.Context, conn *pgxpool.Conn, statements []*s
 	for _, st := range statements {
 		messages.ExecParams(st.sql, st.args, nil, binary, binary)
 	}
+
 	results, err := conn.Conn().PgConn().ExecBatch(ctx, &messages).ReadAll()
 	r := response{outcome: classify(err), err: err}
 	switch {
 	case len(results) > 0 && len(results[0].Rows) > 0 && string(results[0].Rows[0][0]) == "true":
-		r.outcome, r.err = remote.Rejected, errStandby
+		r.outcome = remote.Rejected
+		r.err = errStandby
 	case hasCode(err, codeReadOnly):
 		r.err = errReadOnly
 	case hasCode(err, codeNoTable):

@@ -42,7 +42,8 @@ func (s *Store) Keys(ctx context.Context) (keys []string, _ error) {
 			return keys, nil
 		}
 		for _, row := range page.result.Rows {
-			keys, after = append(keys, string(row[0])), row[0]
+			keys = append(keys, string(row[0]))
+			after = row[0]
 		}
 	}
 }
@@ -59,7 +60,9 @@ func (s *Store) Settings(ctx context.Context) []check.Finding {
 	case len(query.result.Rows) == 0:
 		return []check.Finding{check.Fail(name, "not found in pg_class")}
 	}
-	table, fsync := check.Pass(name, "%s", s.table), check.Pass("fsync", "on")
+
+	table := check.Pass(name, "%s", s.table)
+	fsync := check.Pass("fsync", "on")
 	row := query.result.Rows[0]
 	if string(row[0]) != "p" {
 		table = check.Fail(name, "unlogged, so a crash empties it; run ALTER TABLE %s SET LOGGED", s.table)

@@ -24,6 +24,7 @@ func (c *change) next(stores []*store) (marker, error) {
 	if resume {
 		return c.last, nil
 	}
+
 	for _, m := range markers {
 		next.Generation = max(next.Generation, m.Generation+1)
 		for _, old := range append(slices.Clone(m.Earlier), m.Members) {
@@ -51,7 +52,9 @@ func (c *change) apply(ctx context.Context, stores []*store) error {
 	if c.rules.On(rules.ChangeRewrites) && err == nil && len(next.Earlier) > 0 {
 		err = c.rewriteAll(ctx, stores)
 	}
-	if next.Earlier = nil; err == nil {
+
+	next.Earlier = nil
+	if err == nil {
 		err = c.writeMarkers(ctx, stores, next)
 	}
 	if err == nil && c.Step != nil {
@@ -64,6 +67,7 @@ func (c *change) writeMarkers(ctx context.Context, stores []*store, next marker)
 	if err := arbiter.ContextErr(ctx); err != nil {
 		return err
 	}
+
 	ctx = context.WithoutCancel(ctx) // the arbiter may have no majority until the last write
 	for _, s := range stores {
 		if s.marker.same(next) && len(s.marker.Earlier) <= len(next.Earlier) {
@@ -74,6 +78,7 @@ func (c *change) writeMarkers(ctx context.Context, stores []*store, next marker)
 			return err
 		}
 	}
+
 	c.last = next
 	return nil
 }
@@ -89,6 +94,7 @@ func (c *change) rewriteAll(ctx context.Context, stores []*store) error {
 		}
 		keys, replicas = append(keys, more...), append(replicas, s.Replica)
 	}
+
 	set := New(c.last.Arbiter, replicas, nil)
 	defer set.Close()
 	defer set.Wait() // for the copies to a slower store
@@ -107,7 +113,8 @@ func (s *store) writeMarker(ctx context.Context, m marker) error {
 	err := retrying(ctx, func(ctx context.Context) error {
 		err := s.CompareAndSwap(ctx, markerKey, s.marker.version, w)
 		if errors.Is(err, arbiter.ErrConflict) {
-			conflict, err = err, nil
+			conflict = err
+			err = nil
 		}
 		return arbiter.Cause(err)
 	})
@@ -116,7 +123,9 @@ func (s *store) writeMarker(ctx context.Context, m marker) error {
 	} else if err != nil {
 		return fmt.Errorf("cannot write to %s: %w", s.Name, err)
 	}
-	m.version, m.nonce = s.marker.version+1, w.Nonce
+
+	m.version = s.marker.version + 1
+	m.nonce = w.Nonce
 	s.marker = m
 	return nil
 }
@@ -128,10 +137,12 @@ func retrying(ctx context.Context, f func(context.Context) error) error {
 	for n := 0; ; n++ {
 		try, cancel := context.WithTimeout(ctx, requestTimeout)
 		err := f(try)
-		if cancel(); err == nil || errors.Is(err, ErrRejected) {
+		cancel()
+		if err == nil || errors.Is(err, ErrRejected) {
 			return err
 		}
-		if sleep(ctx, retry.FullJitter(n, 20*time.Millisecond, time.Second)); ctx.Err() != nil {
+		sleep(ctx, retry.FullJitter(n, 20*time.Millisecond, time.Second))
+		if ctx.Err() != nil {
 			return err
 		}
 	}

@@ -43,6 +43,7 @@ func (c *cache) with(key string, f func(*entry)) {
 		e = &entry{records: make([]record, c.replicas)}
 		c.keys[key] = e
 	}
+
 	f(e)
 	for victim, v := range c.keys { // in random order
 		if len(c.keys) <= maxCachedKeys && c.bytes <= maxCachedBytes {

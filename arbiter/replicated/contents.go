@@ -40,6 +40,7 @@ func (r Replica) Erase(ctx context.Context) error {
 	if !ok || r.Prefix == "" || strings.Contains(r.Prefix, "/") {
 		return reject("cannot erase %s: want a store that can delete, and a prefix without a slash", r.Name)
 	}
+
 	err := store.Erase(ctx, r.storedKey(markerKey))
 	for err == nil { // list again, because a canceled write may arrive late
 		var keys []string
@@ -68,7 +69,8 @@ func forEach(
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			if done++; progress != nil {
+			done++
+			if progress != nil {
 				progress(done, len(keys))
 			}
 			return nil
@@ -120,6 +122,7 @@ func (s *store) seed(ctx context.Context, key string, w arbiter.Write) error {
 			return reject("another command is changing %s: wait for it, and run this one again", s.Name)
 		}
 	}
+
 	first := ballot{Generation: 1}
 	r := record{Store: s.marker.Self, Promised: first, Accepted: proposal{Ballot: first}.apply(w), nonce: old.Nonce}
 	return s.CompareAndSwap(ctx, key, old.Version, r.write())

@@ -39,10 +39,12 @@ func Init(ctx context.Context, replicas []Replica, registers map[string][]byte, 
 	if err != nil {
 		return "", err
 	}
+
 	set, missing := c.members(c.stores)
 	if len(missing) > 0 {
 		return "", c.missingError(missing[0])
 	}
+
 	for _, s := range c.stores {
 		if !slices.Contains(set, s) {
 			return "", reject("the arbiter already exists without %s: run coordd arbiter add for it", s.Name)
@@ -65,6 +67,7 @@ func (c *change) create(ctx context.Context, registers map[string][]byte) error 
 	} else if err := c.resetAll(ctx, c.stores); err != nil {
 		return err
 	}
+
 	nonce := arbiter.NewNonce()
 	err := forEach(ctx, slices.Collect(maps.Keys(registers)), c.Progress, func(ctx context.Context, key string) error {
 		for _, s := range c.stores {
@@ -106,6 +109,7 @@ func Recover(ctx context.Context, replicas []Replica, o Options) error {
 	if err != nil {
 		return err
 	}
+
 	set, _ := c.members(c.stores)
 	rest := slices.DeleteFunc(slices.Clone(c.stores), func(s *store) bool { return slices.Contains(set, s) })
 	for _, s := range set {
@@ -116,11 +120,13 @@ func Recover(ctx context.Context, replicas []Replica, o Options) error {
 	if err := c.resetAll(ctx, rest); err != nil {
 		return err
 	} else if len(set) == 0 {
-		set, rest = rest, nil
+		set = rest
+		rest = nil
 	}
 	if c.ID == AnyID {
 		c.ID = cmp.Or(c.last.Arbiter, newID())
 	}
+
 	// The remaining stores form a set of their own first. Otherwise empty ones could outvote them.
 	next := marker{Arbiter: c.ID, Generation: c.last.Generation + 1, Members: c.membersOf(set)}
 	// The change is unfinished, so that a repeated call keeps the stores that do not have this marker yet.

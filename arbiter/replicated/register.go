@@ -70,11 +70,13 @@ func (g *register) read(ctx context.Context) (proposal, error) {
 	if err != nil {
 		return proposal{}, err
 	}
+
 	start := time.Now()
 	records, err := g.round(ctx, set, g.key, nil)
 	if err != nil {
 		return proposal{}, err
 	}
+
 	g.roundTrip.Store(int64(time.Since(start)))
 	top := highest(records)
 	// A slower store may have shown an unfinished write last time. If it were completed only much later,
@@ -85,6 +87,7 @@ func (g *register) read(ctx context.Context) (proposal, error) {
 			top = late
 		}
 	})
+
 	differs := slices.ContainsFunc(records, func(r record) bool { return r.Accepted.compare(top) != 0 })
 	if !g.rules.On(rules.ReadCopies) || !differs {
 		return top, nil
@@ -117,6 +120,7 @@ func (g *register) swap(ctx context.Context, from arbiter.Version, w arbiter.Wri
 	if err != nil {
 		return p, err
 	}
+
 	for owned, current := g.takeBallot(set, from, w); ; owned, current = nil, false {
 		if owned == nil && !current { // a node that reaches no majority must not raise promises
 			if p, err = g.load(ctx); err != nil || !p.matches(from, w) {
@@ -135,7 +139,8 @@ func (g *register) swap(ctx context.Context, from arbiter.Version, w arbiter.Wri
 		}
 		if err == nil {
 			if p.matches(from, w) {
-				p, g.sent = p.apply(w), true
+				p = p.apply(w)
+				g.sent = true
 			}
 			if err = g.accept(ctx, set, p); err == nil {
 				g.cache.with(g.key, func(e *entry) { e.owned = &p })
@@ -173,24 +178,29 @@ func (g *register) swapMerged(
 	if i < 0 {
 		return proposal{}, errRefused
 	}
+
 	a := acceptor{Store: g.Store, index: i, replica: g.replicas[i], set: set, key: g.key, merged: true}
 	limited, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	steps := 0
 	r, err := a.run(limited, func(r *record) (write bool, _ error) {
-		if steps++; !r.Accepted.matches(from, w) {
+		steps++
+		if !r.Accepted.matches(from, w) {
 			if steps == 1 { // a conflict must not report the cached value
 				return false, errRefused
 			}
 			return false, nil
 		}
-		if r.Accepted = r.Accepted.apply(w); g.rules.On(rules.MergedBallot) || !r.hasValue() {
+		r.Accepted = r.Accepted.apply(w)
+		if g.rules.On(rules.MergedBallot) || !r.hasValue() {
 			r.Promised = ballot{Generation: set.Generation, Round: r.Promised.Round + 1, ID: rand.Uint64()}
 			r.Accepted.Ballot = r.Promised
 		}
 		return true, nil
 	})
-	if g.sent = g.sent || a.sent; err != nil && !g.current().same(set) {
+
+	g.sent = g.sent || a.sent
+	if err != nil && !g.current().same(set) {
 		err = errRefused
 	} else if err != nil && !errors.Is(err, errRefused) {
 		failures := make([]error, len(g.replicas))
@@ -207,11 +217,13 @@ func (g *register) prepare(ctx context.Context, limit arbiter.Version) (set mark
 	if set, err = g.set(ctx); err != nil {
 		return set, p, err
 	}
+
 	b := ballot{Generation: set.Generation, ID: rand.Uint64()}
 	g.cache.with(g.key, func(e *entry) {
 		b.Round = promised(e.in(set), set).Round + 1
 		e.passed = b
 	})
+
 	var started atomic.Bool // giving up now would leave the other writer's value blocked and unfinished
 	records, err := g.round(ctx, set, g.key, func(r *record) (write bool, _ error) {
 		late := r.Accepted.Version > limit || r.Promised.Generation == b.Generation && r.Promised.Round == b.Round
@@ -225,6 +237,7 @@ func (g *register) prepare(ctx context.Context, limit arbiter.Version) (set mark
 		r.Promised = b
 		return true, nil
 	})
+
 	p = highest(records)
 	p.Ballot = b
 	return set, p, err
@@ -240,7 +253,8 @@ func (g *register) accept(ctx context.Context, set marker, p proposal) error {
 		case r.Promised.compare(p.Ballot) > 0:
 			return false, errRefused
 		}
-		r.Promised, r.Accepted = p.Ballot, p
+		r.Promised = p.Ballot
+		r.Accepted = p
 		return true, nil
 	})
 	return err
@@ -254,7 +268,8 @@ func (g *register) yield(ctx context.Context) (pending bool) {
 	g.cache.with(g.key, func(e *entry) {
 		records := e.in(set)
 		if b := promised(records, set); b.Round > 0 && b != e.passed && b.compare(highest(records).Ballot) > 0 {
-			pending, e.passed = true, b
+			pending = true
+			e.passed = b
 		}
 	})
 	if pending {

@@ -95,6 +95,7 @@ func (r *replica) observe(ctx context.Context, last *result, start time.Time, er
 	} else if errors.Is(ctx.Err(), context.Canceled) {
 		return
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err == nil {
@@ -105,6 +106,7 @@ func (r *replica) observe(ctx context.Context, last *result, start time.Time, er
 	if start.Before(last.start) {
 		return // a request from before an outage ended may time out after it
 	}
+
 	*last = result{start: start, err: arbiter.Cause(err)}
 	switch err := r.errLocked(); {
 	case err != nil && !r.warned && (r.warnedAt.IsZero() || time.Since(r.warnedAt) >= logInterval):
@@ -136,7 +138,8 @@ func (r *replica) damaged(id, key, problem string) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.marker.Self == id && !r.restored {
-		r.damage, r.restored = err, problem == rolledBack
+		r.damage = err
+		r.restored = problem == rolledBack
 	}
 	return err
 }
@@ -181,14 +184,18 @@ func (r *replica) readMarker(ctx context.Context) (m marker, _ error) {
 	} else if err != nil {
 		return m, arbiter.Cause(err)
 	}
-	m.version, m.nonce = reg.Version, reg.Nonce
+
+	m.version = reg.Version
+	m.nonce = reg.Nonce
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !start.Before(r.markerAt) {
 		if m.Self != r.marker.Self {
-			r.damage, r.restored = nil, false
+			r.damage = nil
+			r.restored = false
 		}
-		r.marker, r.markerAt = m, start
+		r.marker = m
+		r.markerAt = start
 	}
 	return m, nil
 }

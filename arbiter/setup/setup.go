@@ -42,6 +42,7 @@ func (s Settings) Validate() error {
 		}
 		return nil
 	}
+
 	number := func(field string, n, low, high uint32) error {
 		if n != 0 && (n < low || n > high) {
 			return leases.Invalidf(field, n, "%d to %d", low, high)
@@ -73,16 +74,19 @@ func Init(ctx context.Context, stores []replicated.Replica, s Settings, o replic
 	if err := s.Validate(); err != nil {
 		return Info{}, err
 	}
+
 	id, err := replicated.Init(ctx, stores, s.registers(), o)
 	if err != nil {
 		return Info{}, err
 	}
+
 	set := replicated.New(id, stores, nil)
 	defer set.Close()
 	root, err := registers.LoadRoot(ctx, set)
 	if err != nil {
 		return Info{}, err
 	}
+
 	p := root.Params
 	found := Settings{p.Lease(), p.Shards, p.MinGrace()}
 	return Info{id, root.Cluster, root.Claimed(), found}, s.Match(found)
@@ -106,7 +110,8 @@ func unchanged[T time.Duration | uint32](field string, wanted, found T) error {
 
 // Memory returns a new arbiter in memory, for development and tests. It panics if the settings are invalid.
 func Memory(s Settings) *arbiter.Memory {
-	err, m := s.Validate(), arbiter.NewMemory()
+	err := s.Validate()
+	m := arbiter.NewMemory()
 	if err != nil {
 		panic(err)
 	}

@@ -57,7 +57,10 @@ func Identity(id string) Option { return func(l *Lock) { l.identity = id } }
 
 // Events records leadership changes with r as events on object, such as the candidate's pod.
 func Events(r resourcelock.EventRecorder, object runtime.Object) Option {
-	return func(l *Lock) { l.events, l.object = r, object }
+	return func(l *Lock) {
+		l.events = r
+		l.object = object
+	}
 }
 
 // New returns one candidate's lock on the named lease. The client must use the default clock, and
@@ -71,12 +74,14 @@ func New(c *client.Client, name string, opts ...Option) (*Lock, error) {
 	if l.identity == "" {
 		return nil, leases.Invalidf("identity", "", "1 to %d bytes of printable UTF-8", leases.MaxLabel)
 	}
+
 	req := leases.AcquireRequest{
 		Name: name, Attempt: leases.NewID(), TTL: client.DefaultTTL, Owner: leases.Owner{Label: l.identity},
 	}
 	if err := req.Validate(); err != nil {
 		return nil, err
 	}
+
 	l.loss, l.cancelLoss = context.WithCancelCause(context.Background())
 	return l, nil
 }
@@ -95,12 +100,14 @@ func (l *Lock) Get(ctx context.Context) (*resourcelock.LeaderElectionRecord, []b
 		}
 		return encode(t.record)
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	s, err := l.client.Get(ctx, l.name)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	r, err := l.observe(s)
 	if err != nil {
 		return nil, nil, err

@@ -36,17 +36,20 @@ func (l *Lock) observe(s leases.State) (resourcelock.LeaderElectionRecord, error
 		}
 		return resourcelock.LeaderElectionRecord{LeaderTransitions: l.transitions}, nil
 	}
+
 	r := resourcelock.LeaderElectionRecord{
 		HolderIdentity:       s.Owner.String(),
 		LeaseDurationSeconds: int((s.TTL + time.Second - 1) / time.Second),
 		AcquireTime:          metav1.NewTime(s.AcquiredAt),
 		RenewTime:            metav1.NewTime(time.Now().Add(min(0, s.MaxRemaining-leases.AddDrift(s.TTL)))),
 	}
+
 	var a attributes
 	if json.Unmarshal(s.Attributes, &a) == nil && a.LeaderTransitions != nil {
 		r.HolderIdentity = s.Owner.Label
 		l.transitions = max(l.transitions, *a.LeaderTransitions)
 	}
+
 	r.LeaderTransitions = l.transitions
 	return r, nil
 }

@@ -66,20 +66,24 @@ func (l *Lock) acquire(ctx context.Context, r resourcelock.LeaderElectionRecord)
 	if err := l.releasePrevious(limited); err != nil {
 		return err
 	}
+
 	lease, err := l.client.TryAcquire(limited, l.name, client.WithTTL(ttl(r)), client.WithLabel(l.identity),
 		client.WithAttributes(attributesOf(r)), client.WithRenewals(renewals),
 		client.WithManualRelease()) // the leader may still be working when the client closes
+
 	switch {
 	case errors.Is(err, leases.ErrHeld):
 		return conflict{apierrors.NewConflict(resource, l.name, err), err}
 	case err != nil:
 		return err
 	}
+
 	t := &term{lease: lease, record: r}
 	if err := l.awaitRenewal(ctx, t); err != nil {
 		_ = lease.Release(noWait) // safe, because the term never started
 		return err
 	}
+
 	l.begin(t)
 	return nil
 }
@@ -87,7 +91,8 @@ func (l *Lock) acquire(ctx context.Context, r resourcelock.LeaderElectionRecord)
 func (l *Lock) begin(t *term) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.term, l.latest = t, t.lease
+	l.term = t
+	l.latest = t.lease
 	l.transitions = max(l.transitions, t.record.LeaderTransitions)
 	cancelLoss := l.cancelLoss
 	context.AfterFunc(t.lease.Context(), func() { cancelLoss(context.Cause(t.lease.Context())) })
@@ -111,6 +116,7 @@ func (l *Lock) awaitRenewal(ctx context.Context, t *term) error {
 	if end, ok := ctx.Deadline(); ok {
 		required = min(required, 2*time.Until(end))
 	}
+
 	for {
 		switch err := t.err(); {
 		case err != nil:
@@ -149,8 +155,10 @@ func (l *Lock) stop() {
 	if l.term == nil {
 		return
 	}
+
 	lease := l.term.lease
-	l.term, l.previous = nil, lease
+	l.term = nil
+	l.previous = lease
 	l.loss, l.cancelLoss = context.WithCancelCause(context.Background())
 	timer := clock.AfterFunc(l.clock, lease.Deadline(), func() { _ = lease.Release(noWait) })
 	if lease.Err() == nil {

@@ -33,6 +33,7 @@ func start(out io.Writer, cmd *exec.Cmd) (*child, error) {
 	if cmd.Stderr == nil {
 		cmd.Stderr = os.Stderr
 	}
+
 	killWithParent(cmd)
 	started := make(chan error)
 	go func() {

@@ -30,6 +30,7 @@ func demo(ctx context.Context, o *options) error {
 		defer os.RemoveAll(dir)
 		o.at = sqliteFile(filepath.Join(dir, "billing.db"))
 	}
+
 	o.night = time.Now().Format("2006-01-02T15:04:05") // unique for each run
 	l, err := open(o)
 	if err != nil {
@@ -98,8 +99,10 @@ func workerCommand(o options) (*exec.Cmd, error) {
 // runWorkers suspends worker A just before a write, lets worker B finish the job, and resumes A.
 func runWorkers(ctx context.Context, out io.Writer, o *options) error {
 	printf := func(format string, args ...any) { fmt.Fprintf(out, "\n--- "+format+"\n", args...) }
-	first, second := *o, *o
-	first.name, first.pause = "A", pausedAt
+	first := *o
+	second := *o
+	first.name = "A"
+	first.pause = pausedAt
 	second.name = "B"
 	a, err := startWorker(out, first)
 	if err != nil {
@@ -109,6 +112,7 @@ func runWorkers(ctx context.Context, out io.Writer, o *options) error {
 	if _, err := a.waitForLine(ctx, "acquired the lease"); err != nil {
 		return err
 	}
+
 	b, err := startWorker(out, second)
 	if err != nil {
 		return err
@@ -117,6 +121,7 @@ func runWorkers(ctx context.Context, out io.Writer, o *options) error {
 	if _, err := a.waitForLine(ctx, "is about to bill"); err != nil {
 		return err
 	}
+
 	printf("Suspending worker A (SIGSTOP) before it bills customer %d. Its %v lease will expire.", pausedAt, o.ttl)
 	if err := errors.Join(a.suspend(), a.enter()); err != nil {
 		return err
@@ -124,6 +129,7 @@ func runWorkers(ctx context.Context, out io.Writer, o *options) error {
 	if _, err := b.waitForLine(ctx, "billed all customers"); err != nil {
 		return err
 	}
+
 	printf("Resuming worker A (SIGCONT). It sends its write without checking the lease again.")
 	if err := a.resume(); err != nil {
 		return err
@@ -131,6 +137,7 @@ func runWorkers(ctx context.Context, out io.Writer, o *options) error {
 	if _, err := a.waitForLine(ctx, "was REJECTED"); err != nil {
 		return err
 	}
+
 	_, err = a.wait(ctx)
 	return err
 }
@@ -141,6 +148,7 @@ func show(ctx context.Context, out io.Writer, l *ledger) error {
 	if err != nil {
 		return err
 	}
+
 	fmt.Fprintf(out, "\n--- Invoices in the store:\n")
 	for _, i := range all {
 		fmt.Fprintf(out, "customer %d was billed by %s with token %v\n", i.Customer, i.By, i.Token)
@@ -148,6 +156,7 @@ func show(ctx context.Context, out io.Writer, l *ledger) error {
 	if err := check(all); err != nil {
 		return err
 	}
+
 	fmt.Fprintf(out, "Every customer was billed exactly once.\n")
 	return nil
 }
@@ -157,10 +166,13 @@ func check(all []invoice) error {
 	if len(all) != customers {
 		return fmt.Errorf("%d invoices for %d customers", len(all), customers)
 	}
+
 	for n, i := range all {
-		by, same := "A", all[0]
+		by := "A"
+		same := all[0]
 		if i.Customer >= pausedAt {
-			by, same = "B", all[pausedAt-1]
+			by = "B"
+			same = all[pausedAt-1]
 		}
 		if i.Customer != n+1 || i.By != by || i.Token != same.Token {
 			return fmt.Errorf(

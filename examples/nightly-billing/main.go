@@ -31,12 +31,15 @@ func main() { os.Exit(run(os.Args[1:])) }
 func run(args []string) int {
 	command := "demo"
 	if len(args) > 0 && commands[args[0]] != nil {
-		command, args = args[0], args[1:]
+		command = args[0]
+		args = args[1:]
 	}
+
 	o, err := parse(args)
 	if err != nil {
 		return 2 // parse has printed the error
 	}
+
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	if err := commands[command](ctx, o); err != nil {
@@ -53,6 +56,7 @@ func parse(args []string) (*options, error) {
 		fmt.Fprintln(f.Output(), "usage: nightly-billing [demo|worker] [flags]")
 		f.PrintDefaults()
 	}
+
 	f.StringVar(&o.addr, "addr", "", "comma-separated cluster `addresses` (demo default: start a cluster)")
 	f.StringVar(&o.coordd, "coordd", "coordd", "demo: `path` of the coordd binary")
 	f.StringVar(&o.lease, "lease", "nightly-billing", "lease name")

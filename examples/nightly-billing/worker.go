@@ -48,10 +48,12 @@ func (w *worker) bill(ctx context.Context) error {
 	if err := w.prepare(ctx); err != nil {
 		return err
 	}
+
 	next, err := w.next(ctx)
 	if err != nil {
 		return w.reportStale(err)
 	}
+
 	for customer := next; customer <= customers; customer++ {
 		if err := ctx.Err(); err != nil { // last check of the lease before the write
 			return context.Cause(ctx)
@@ -66,6 +68,7 @@ func (w *worker) bill(ctx context.Context) error {
 		w.printf("billed customer %d", customer)
 		sleep(ctx, time.Second/5) // keeps the output readable
 	}
+
 	w.printf("billed all customers")
 	return nil
 }

@@ -46,11 +46,13 @@ func run(out io.Writer) error {
 		{Name: "memory at azure", Site: "azure", Store: arbiter.NewMemory()},
 		{Name: "memory at gcp", Site: "gcp", Store: arbiter.NewMemory()},
 	}
+
 	// It runs coordd arbiter init once instead of this, and has the ID in its configuration.
 	info, err := setup.Init(ctx, stores, setup.Settings{}, replicated.Options{})
 	if err != nil {
 		return err
 	}
+
 	var aws, azure site
 	defer aws.close(awsUp)
 	if err := aws.start(awsUp, "aws", info.ID, stores); err != nil {
@@ -60,6 +62,7 @@ func run(out io.Writer) error {
 	if err := azure.start(ctx, "azure", info.ID, stores); err != nil {
 		return err
 	}
+
 	report("cluster", "2 members in aws, 2 in azure; arbiter stores in aws, azure and gcp")
 
 	data := memory.NewStore()
@@ -72,19 +75,23 @@ func run(out io.Writer) error {
 	if err != nil {
 		return err
 	}
+
 	report("aws worker", "acquired %q with token %d", job, first.Token())
 	if _, err := azure.worker.TryAcquire(ctx, job); !errors.Is(err, leases.ErrHeld) {
 		return fmt.Errorf("second acquire returned %v, want %v", err, leases.ErrHeld)
 	}
+
 	report("azure worker", "cannot acquire %q: the lease is held", job)
 	if err := first.Release(ctx); err != nil {
 		return err
 	}
+
 	report("aws worker", "released the lease, but one of its writes is delayed")
 	second, err := azure.worker.Acquire(ctx, job)
 	if err != nil {
 		return err
 	}
+
 	report("azure worker", "acquired %q with token %d", job, second.Token())
 
 	loseAWS()
@@ -93,19 +100,23 @@ func run(out io.Writer) error {
 	if err := waitFor(ctx, "the takeover", azure.tookOver); err != nil {
 		return err
 	}
+
 	report("cluster", "the azure members took over through the other two stores")
 	if err := waitFor(ctx, "a renewal", func() bool { return second.Deadline() > deadline }); err != nil {
 		return err
 	}
+
 	report("azure worker", "renewed the lease and still has token %d", second.Token())
 
 	if err := write(second); err != nil {
 		return err
 	}
+
 	report("data store", "accepted a write with token %d", second.Token())
 	if err := write(first); !errors.Is(err, leases.ErrLost) {
 		return fmt.Errorf("delayed write returned %v, want %v", err, leases.ErrLost)
 	}
+
 	report("data store", "rejected the delayed write: token %d is stale", first.Token())
 	return second.Release(ctx)
 }

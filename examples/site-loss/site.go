@@ -24,6 +24,7 @@ func (s *site) start(up context.Context, name, arbiterID string, stores []replic
 	for i := range stores {
 		stores[i].Store = store{stores[i].Store, up}
 	}
+
 	var addrs []string
 	for _, member := range []string{name + "-1", name + "-2"} {
 		arbiter := replicated.New(arbiterID, stores, nil)
@@ -43,6 +44,7 @@ func (s *site) start(up context.Context, name, arbiterID string, stores []replic
 		}
 		addrs = append(addrs, n.Address())
 	}
+
 	var err error
 	s.worker, err = client.Dial(addrs)
 	return err

@@ -127,13 +127,15 @@ func Read[T any](r *Reader, decode func([]byte) (T, []byte, error)) (zero T) {
 	if r.err != nil {
 		return zero
 	}
+
 	v, rest, err := decode(r.b)
 	switch {
 	case err == nil:
 		r.b = rest
 		return v
 	case errors.Is(err, r.sentinel):
-		r.b, r.err = nil, err
+		r.b = nil
+		r.err = err
 	default:
 		r.Failf("%w", err)
 	}

@@ -26,11 +26,13 @@ func (e *textError) Unwrap() error    { return e.match }
 // format after its first "; " is the next step. The error does not match the errors among args. It
 // quotes only their causes, and the first of their next steps replaces that of format.
 func Errorf(match error, format string, args ...any) error {
-	cause, next := fmt.Sprintf(format, args...), ""
+	cause := fmt.Sprintf(format, args...)
+	next := ""
 	if head, _, ok := strings.Cut(format, "; "); ok { // never at a semicolon in an argument
 		n := min(len(args), strings.Count(head, "%")-2*strings.Count(head, "%%")+strings.Count(head, "%.*"))
 		cause, next = Cut(cause, strings.TrimPrefix(cause, fmt.Sprintf(head, args[:n]...)+"; "))
 	}
+
 	for _, arg := range slices.Backward(args) {
 		if err, ok := arg.(error); ok {
 			_, own := Split(err)

@@ -61,7 +61,8 @@ func (c *Clock) SetRate(rate float64) {
 func (c *Clock) Pause() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.at, c.paused = c.now(), true
+	c.at = c.now()
+	c.paused = true
 }
 
 // Resume ends a pause. The clock jumps forward, as it does for a stopped process.

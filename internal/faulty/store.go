@@ -74,6 +74,7 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	if err := arbiter.ContextErr(ctx); err != nil {
 		return arbiter.Unreachable(key, err)
 	}
+
 	c := Call{Key: key, Swap: true, From: from, Write: w}
 	f := s.fault(c)
 	err := s.swap(ctx, c, f.Kind, runHook(ctx, f.Before))
@@ -96,6 +97,7 @@ func (s *Store) swap(ctx context.Context, c Call, k Kind, ctxErr error) error {
 	case k == LostRequest:
 		return unknown(c.Key, errLost)
 	}
+
 	err := s.inner.CompareAndSwap(ctx, c.Key, c.From, c.Write)
 	if k == LostResponse {
 		return unknown(c.Key, errLost)

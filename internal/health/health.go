@@ -73,6 +73,7 @@ func Assess(c *coorddv1.ClusterStatus) *coorddv1.Verdict {
 		blocked := slices.ContainsFunc(v.Members, func(o *coorddv1.Member) bool { return v.blocksSync(o, m) })
 		v.members = append(v.members, member{m, partitioned, m.Excluded && !v.inGracePeriod(), blocked})
 	}
+
 	slices.SortStableFunc(v.members, func(a, b member) int { return strings.Compare(a.Name, b.Name) })
 	v.stores = slices.DeleteFunc(slices.Clone(v.Authority.GetArbiter().GetStores()),
 		(*coorddv1.ArbiterHealth).GetUnused)
@@ -116,6 +117,7 @@ func (v view) verdict() *coorddv1.Verdict {
 		problems.add(headline+subject(v.grantingSites(), "grants", "grant")+" leases",
 			"bring back "+strings.Join(lost.members, ", ")+" or repair the network"+orRemove)
 	}
+
 	problems = slices.Concat(problems, v.joinProblems(), v.arbiterProblems(lost), v.absenceProblems(lost, orRemove))
 	if blocked := v.blockedDomains(); len(blocked) > 0 && v.granting {
 		problems.add("no delegate serves "+strings.Join(blocked, ", "),
@@ -125,11 +127,13 @@ func (v view) verdict() *coorddv1.Verdict {
 		problems.add(fmt.Sprintf("shard %d uses %d of %d bytes", s.Fullest, s.FullestBytes, s.Bytes),
 			"release leases or shorten their attributes")
 	}
+
 	for _, p := range memberProblems {
 		if names := v.names(p.applies); names != "" {
 			problems.add(fmt.Sprintf(p.cause, names), p.next)
 		}
 	}
+
 	switch {
 	case !v.granting:
 		return &coorddv1.Verdict{Health: Unavailable, Problems: problems}
@@ -244,7 +248,8 @@ func (v view) grantingSites() (sites []string) {
 
 // subject lists the distinct names, followed by the verb that agrees with them.
 func subject(names []string, singular, plural string) string {
-	if names = slices.Compact(slices.Sorted(slices.Values(names))); len(names) == 1 {
+	names = slices.Compact(slices.Sorted(slices.Values(names)))
+	if len(names) == 1 {
 		return names[0] + " " + singular
 	}
 	return strings.Join(names, ", ") + " " + plural
@@ -364,12 +369,15 @@ func (v view) arbiterProblem() (cause, next string) {
 	if len(v.stores) == 2 && v.stores[0].Reachable != v.stores[1].Reachable {
 		next += "; to continue with one store, see coordd arbiter remove --help"
 	}
-	names, effect := v.Node, ""
+
+	names := v.Node
+	effect := ""
 	if !h.GetReachable() {
 		affected := func(m member) bool { return m.Name == v.Node || m.Reachable && m.NoArbiter }
 		names = cmp.Or(v.names(affected), v.Node)
 		if v.granting && v.names(func(m member) bool { return m.Reachable && !affected(m) }) == "" {
-			effect, next = ", so run --once is stopped", next+", and restart no member until it works"
+			effect = ", so run --once is stopped"
+			next = next + ", and restart no member until it works"
 		}
 	}
 	return fmt.Sprintf("%s cannot use the arbiter (%s)%s: %s", names, h.GetStore(), effect, reason), next
@@ -381,12 +389,14 @@ func (v view) storeProblems(lost failure) (problems []*coorddv1.Problem) {
 	if v.arbiterFailing() {
 		return nil
 	}
+
 	var seen []string
 	for _, s := range lost.stores {
 		if !s.Reachable {
 			seen = append(seen, s.Store)
 		}
 	}
+
 	add := func(store, reason, next string) {
 		if slices.Contains(seen, store) {
 			return
@@ -396,12 +406,14 @@ func (v view) storeProblems(lost failure) (problems []*coorddv1.Problem) {
 			cmp.Or(names, v.Node), store, cmp.Or(reason, "no response"))
 		problems, seen = append(problems, &coorddv1.Problem{Cause: cause, NextStep: next}), append(seen, store)
 	}
+
 	for _, s := range v.stores {
 		if !s.Reachable {
 			add(s.Store, s.Error,
 				cmp.Or(s.NextStep, checkArbiter+"; if the store is permanently lost, see coordd arbiter add --help"))
 		}
 	}
+
 	for _, m := range v.members {
 		for i, store := range m.FailedStores {
 			if m.Reachable && i < len(m.StoreErrors) {
@@ -437,7 +449,8 @@ func (v view) names(match func(member) bool) string {
 // quorum describes a missing quorum. It returns "" if enough voters are reachable.
 func (v view) quorum() string {
 	down := func(m member) bool { return !m.Reachable }
-	voters, reachable := countVoters(v.members), countVoters(slices.DeleteFunc(slices.Clone(v.members), down))
+	voters := countVoters(v.members)
+	reachable := countVoters(slices.DeleteFunc(slices.Clone(v.members), down))
 	if reachable > voters/2 || voters == 0 {
 		return ""
 	}

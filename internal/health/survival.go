@@ -19,6 +19,7 @@ func DescribeSurvival(s *coorddv1.Survival) string {
 			parts = append(parts, label+": "+strings.Join(failures, ", "))
 		}
 	}
+
 	add("survives", s.Survives)
 	add("needs coordd arbiter remove", s.NeedsRemove)
 	add("does not survive", s.DoesNotSurvive)
@@ -83,6 +84,7 @@ func (v view) survival() *coorddv1.Survival {
 	critical := v.names(func(m member) bool {
 		return m.Reachable && v.after(failure{members: []string{m.Name}}) != survived
 	})
+
 	switch critical {
 	case "":
 		add(survived, "any one member")
@@ -107,7 +109,8 @@ func (v view) survival() *coorddv1.Survival {
 	var unplaced []string // stores that make an outcome unknown
 	for _, site := range v.sites() {
 		certain, possible := v.lossOf(site)
-		best, worst := v.after(certain), v.after(possible)
+		best := v.after(certain)
+		worst := v.after(possible)
 		if best == worst || best != survived {
 			add(worst, "loss of "+site)
 			continue
@@ -122,6 +125,7 @@ func (v view) survival() *coorddv1.Survival {
 	if len(v.members) > 1 && !slices.ContainsFunc(v.members, func(m member) bool { return m.Site != "" }) {
 		s.Unknown = append(s.Unknown, "loss of a site")
 	}
+
 	s.Hint = v.survivalHint(s, unplaced)
 	return s
 }
@@ -147,6 +151,7 @@ func (v view) missingFromReads() (names string, count int) {
 	if v.JobState.GetCheckpoints() == 0 {
 		return "", 0
 	}
+
 	oneSite := !slices.ContainsFunc(v.members, func(m member) bool { return m.Site != v.members[0].Site })
 	groups := map[string]bool{}
 	for _, m := range v.members {
@@ -170,6 +175,7 @@ func (v view) after(f failure) outcome {
 		}
 		return outage
 	}
+
 	// With an arbiter, Raft's quorum is neither needed nor enough. One member must be able to take over.
 	best := outage
 	for _, m := range left {
@@ -207,12 +213,15 @@ func (v view) sites() (sites []string) {
 			sites = append(sites, site)
 		}
 	}
+
 	for _, m := range v.members {
 		add(m.Site, m.Reachable)
 	}
+
 	for _, s := range v.stores {
 		add(s.Site, s.Reachable)
 	}
+
 	slices.Sort(sites)
 	return sites
 }
@@ -234,6 +243,7 @@ func (v view) lossOf(site string) (certain, possible failure) {
 			possible.members = append(possible.members, m.Name)
 		}
 	}
+
 	for _, s := range v.stores {
 		// The provider counts even with a label: two tables labeled by region are both lost with aws.
 		at := within(s.Site) || within(s.Provider)

@@ -154,10 +154,12 @@ func (v view) configWarnings() (problems problemList) {
 		const cause = "the policy rules or issuers of %s differ from those of %s, so a new leader may deny a holder"
 		problems.add(fmt.Sprintf(cause, some, others), "give every member the same policy")
 	}
+
 	flags := map[string]string{}
 	for _, m := range v.members {
 		maps.Copy(flags, m.Settings)
 	}
+
 	for _, flag := range slices.Sorted(maps.Keys(flags)) {
 		if some, others := v.disagree(func(m member) string { return m.Settings[flag] }); others != "" {
 			problems.add(
@@ -171,10 +173,12 @@ func (v view) configWarnings() (problems problemList) {
 
 // disagree names the reachable members that report the most common value, and those that report another.
 func (v view) disagree(value func(member) string) (most, others string) {
-	counts, common := map[string]int{}, ""
+	counts := map[string]int{}
+	common := ""
 	for _, m := range v.members {
 		if x := value(m); m.Reachable && x != "" {
-			if counts[x]++; counts[x] > counts[common] {
+			counts[x]++
+			if counts[x] > counts[common] {
 				common = x
 			}
 		}

@@ -123,7 +123,8 @@ func (h History) superseded(events []*Event) iter.Seq2[*Event, *Event] {
 // checkReclaims finds reclaims of leases that the client never held or that were superseded (I5).
 func (h History) checkReclaims() error {
 	var errs []error
-	granted, freed := h.granted(), h.freed()
+	granted := h.granted()
+	freed := h.freed()
 	var reclaims []*Event
 	for _, e := range h.Events {
 		if e.Kind != Reclaim || e.Outcome != Done {
@@ -140,6 +141,7 @@ func (h History) checkReclaims() error {
 			reclaims = append(reclaims, e)
 		}
 	}
+
 	for e, g := range h.superseded(reclaims) {
 		errs = append(errs, violation(NotExclusive, "a lease was reclaimed after a newer grant", g, e))
 	}
@@ -162,7 +164,9 @@ func (h History) granted() map[grant]bool {
 // checkHolds finds holds that overlap or have no matching grant.
 func (h History) checkHolds() error {
 	var errs []error
-	granted, freed, byName := h.granted(), h.freed(), map[string][]*Hold{}
+	granted := h.granted()
+	freed := h.freed()
+	byName := map[string][]*Hold{}
 	for _, b := range h.Holds {
 		if !granted[grant{b.Client, b.Name, b.Token}] {
 			errs = append(errs, violation(NotExclusive, "a lease was held but never granted", b))
@@ -175,6 +179,7 @@ func (h History) checkHolds() error {
 			byName[b.Name] = append(byName[b.Name], b)
 		}
 	}
+
 	for _, holds := range byName {
 		errs = append(errs, overlaps(holds)...)
 	}
@@ -222,10 +227,12 @@ func (h History) checkRenewals() error {
 			endedAt[t] = order
 		}
 	}
+
 	attempts := map[leases.ID][]tokens.Token{}
 	for _, e := range h.grants() {
 		attempts[e.Attempt] = append(attempts[e.Attempt], e.Token)
 	}
+
 	for _, e := range h.Events {
 		switch {
 		case e.Kind == Release, e.Kind == Transfer, e.breaks():
@@ -236,6 +243,7 @@ func (h History) checkRenewals() error {
 			}
 		}
 	}
+
 	var errs []error
 	for _, e := range h.Events {
 		if e.Kind != Renew && e.Kind != Reclaim || e.Outcome != NotHeld {

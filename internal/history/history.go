@@ -79,6 +79,7 @@ func (e *Event) String() string {
 	if e.Epoch != 0 {
 		s += fmt.Sprintf(" in epoch %d", e.Epoch)
 	}
+
 	s += fmt.Sprintf(": %v", e.Outcome)
 	if e.Err != nil {
 		s += fmt.Sprintf(" (%v)", e.Err)
@@ -126,7 +127,8 @@ type Counts struct {
 // Counts tallies the history's events.
 func (h History) Counts() Counts {
 	c := Counts{Events: len(h.Events)}
-	granted, tried := map[tokens.Token]bool{}, map[leases.ID]bool{}
+	granted := map[tokens.Token]bool{}
+	tried := map[leases.ID]bool{}
 	for _, e := range h.Events {
 		first := e.Kind == Acquire && !tried[e.Attempt]
 		switch {
@@ -151,6 +153,7 @@ func (h History) Counts() Counts {
 			tried[e.Attempt] = true
 		}
 	}
+
 	c.Grants = len(granted)
 	return c
 }

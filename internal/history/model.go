@@ -57,13 +57,15 @@ type request struct {
 
 // checkLinearizable searches for an order of the requests that is consistent with the responses.
 func (h History) checkLinearizable(timeout time.Duration) error {
-	m, ops := h.model(), h.operations()
+	m := h.model()
+	ops := h.operations()
 	switch porcupine.CheckOperationsTimeout(m, ops, timeout) {
 	case porcupine.Ok:
 		return nil
 	case porcupine.Unknown:
 		return fmt.Errorf("linearizability check of %d requests timed out after %v", len(ops), timeout)
 	}
+
 	for _, one := range m.Partition(ops) {
 		result, info := porcupine.CheckOperationsVerbose(m, one, timeout)
 		if result == porcupine.Illegal {
@@ -81,15 +83,18 @@ func explainFailure(ops []porcupine.Operation, info porcupine.LinearizationInfo)
 			longest = p
 		}
 	}
+
 	placed := map[*Event]bool{}
 	for _, op := range longest {
 		placed[op.Input.(request).Event] = true
 	}
+
 	name := ops[0].Input.(request).Name
 	evidence := []fmt.Stringer{text("end of the longest valid order:")}
 	for _, op := range longest[max(0, len(longest)-6):] {
 		evidence = append(evidence, op.Input.(request))
 	}
+
 	evidence = append(evidence, text("none of these can come next:"))
 	slices.SortFunc(ops, func(a, b porcupine.Operation) int { return cmp.Compare(a.Return, b.Return) })
 	for _, op := range ops {
@@ -129,7 +134,10 @@ func (h History) operations() []porcupine.Operation {
 			firstSent[e.Token] = e.invoked
 		}
 	}
-	contended, freed, epoch := h.contended(), h.freed(), h.epoch()
+
+	contended := h.contended()
+	freed := h.freed()
+	epoch := h.epoch()
 	var ops []porcupine.Operation
 	names := map[string]bool{}
 	for _, e := range h.Events {
@@ -140,7 +148,8 @@ func (h History) operations() []porcupine.Operation {
 			e.Outcome == NotHeld && e.Kind == Acquire:
 			continue
 		case e.Kind == Withdraw:
-			if r.last = granted[e.Attempt]; r.last == 0 {
+			r.last = granted[e.Attempt]
+			if r.last == 0 {
 				continue
 			}
 		case e.Kind == Break:
@@ -174,7 +183,8 @@ func (h History) operations() []porcupine.Operation {
 
 // previousTokens maps each granted token to the next lower one of its name, or to 0.
 func (h History) previousTokens() map[tokens.Token]tokens.Token {
-	before, last := map[tokens.Token]tokens.Token{}, map[string]tokens.Token{}
+	before := map[tokens.Token]tokens.Token{}
+	last := map[string]tokens.Token{}
 	for _, e := range slices.SortedFunc(slices.Values(h.grants()), func(a, b *Event) int {
 		return cmp.Compare(a.Token, b.Token)
 	}) {
@@ -221,7 +231,9 @@ func (c *contenders) add(x contender) {
 func (h History) contended() map[*Event]bool {
 	rejections := h.acquires(Held)
 	slices.SortFunc(rejections, func(a, b *Event) int { return cmp.Compare(a.returned, b.returned) })
-	set, byName, sent := map[*Event]bool{}, map[string]*contenders{}, h.Events
+	set := map[*Event]bool{}
+	byName := map[string]*contenders{}
+	sent := h.Events
 	for _, e := range rejections {
 		for ; len(sent) > 0 && sent[0].invoked < e.returned; sent = sent[1:] {
 			if x := sent[0]; x.Kind == Acquire && x.Outcome != Held {
@@ -288,6 +300,7 @@ func step(deadlines map[tokens.Token]*Hold, s state, r request) (bool, state) {
 		s.closed = true
 		return true, s
 	}
+
 	// The name is available if it is free or its holder's deadline has passed.
 	available := s.token == 0 || expired(deadlines, s.token, r.Return)
 	mine := s.heldBy(r)
@@ -365,8 +378,11 @@ func reclaim(s state, r request) (bool, state) {
 	broken := s.token == r.Token && s.broken && s.epoch == r.Epoch
 	forgotten := r.freed && (s.token <= r.Token || s.epoch != r.Epoch)
 	if r.mine && !broken && s.last.Epoch() < r.Epoch && (s.last == r.Token || s.last > r.Token && forgotten) {
-		s.session, s.token, s.attempt = r.Session, r.Token, leases.ID{}
-		s.broken, s.epoch = false, r.Epoch
+		s.session = r.Session
+		s.token = r.Token
+		s.attempt = leases.ID{}
+		s.broken = false
+		s.epoch = r.Epoch
 		return true, s
 	}
 	return r.Outcome == Unknown && (s.closed || s.last > r.Token), s

@@ -31,16 +31,20 @@ func (r *Recorder) Begin(e Event) func(o Outcome, t tokens.Token, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.order++
-	e.invoked, e.returned = r.order, 0
+	e.invoked = r.order
+	e.returned = 0
 	e.Invoke = r.clock.Now()
-	e.Return, e.Outcome = e.Invoke, Unknown
+	e.Return = e.Invoke
+	e.Outcome = Unknown
 	r.events = append(r.events, &e)
 	return func(o Outcome, t tokens.Token, err error) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		r.order++
 		e.returned = r.order
-		e.Return, e.Outcome, e.Err = r.clock.Now(), o, err
+		e.Return = r.clock.Now()
+		e.Outcome = o
+		e.Err = err
 		if e.Kind == Acquire && o == Done {
 			e.Token = t
 		}
@@ -101,6 +105,7 @@ func (r *Recorder) History() History {
 	for i, e := range h.Events {
 		h.Events[i] = new(*e)
 	}
+
 	for _, b := range r.holds {
 		held := b.hold
 		if !b.ended {
@@ -136,6 +141,7 @@ func (b *backend) Open(
 	if err != nil {
 		return nil, err
 	}
+
 	s.Session = inner
 	return s, nil
 }
@@ -147,7 +153,8 @@ type session struct {
 }
 
 func (s *session) begin(e Event) func(Outcome, tokens.Token, error) {
-	e.Client, e.Session = s.backend.client, s.id
+	e.Client = s.backend.client
+	e.Session = s.id
 	return s.backend.r.Begin(e)
 }
 
@@ -170,6 +177,7 @@ func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error)
 	for i, h := range held {
 		ends[i] = s.begin(Event{Kind: Renew, Name: h.Name, Token: h.Token})
 	}
+
 	results, err := s.Session.Renew(ctx, held)
 	for i, end := range ends {
 		each := err
@@ -186,6 +194,7 @@ func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.Recla
 	for i, h := range held {
 		ends[i] = s.begin(Event{Kind: Reclaim, Name: h.Name, Token: h.Token, Epoch: epoch})
 	}
+
 	results, err := s.Session.Reclaim(ctx, epoch, held)
 	for i, end := range ends {
 		each := err

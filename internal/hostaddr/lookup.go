@@ -43,6 +43,7 @@ func (r *resolver) resolve(ctx context.Context, host string) ([]string, error) {
 	if known {
 		slow = time.After(staleAfter)
 	}
+
 	select {
 	case result := <-r.running.DoChan(host, func() (any, error) { return r.refresh(host) }):
 		return result.Val.([]string), result.Err
@@ -93,7 +94,8 @@ func dialAny(
 	returned := make(chan struct{})
 	defer close(returned)
 	defer cancel()
-	conns, failures := make(chan net.Conn), make(chan error, len(ips))
+	conns := make(chan net.Conn)
+	failures := make(chan error, len(ips))
 	for started, failed := 0, 0; failed < len(ips); {
 		var next <-chan time.Time
 		if started < len(ips) {

@@ -47,6 +47,7 @@ func decode(b []byte) (Identity, error) {
 	if err := json.Unmarshal(b, &head); err != nil {
 		return Identity{}, err
 	}
+
 	var f file
 	d := json.NewDecoder(bytes.NewReader(b))
 	d.DisallowUnknownFields()
@@ -56,6 +57,7 @@ func decode(b []byte) (Identity, error) {
 			return Identity{}, errors.New("checksum mismatch")
 		}
 	}
+
 	levels := Identity{Level: head.Level, AcceptedLevel: head.AcceptedLevel}
 	if err := levels.CheckLevels(version.Current()); err != nil {
 		return Identity{}, err
@@ -75,6 +77,7 @@ func (id Identity) Validate() error {
 		hex.EncodeToString(b) != id.Incarnation {
 		return fmt.Errorf("invalid incarnation %.40q: want 16 lowercase hexadecimal digits", id.Incarnation)
 	}
+
 	for _, m := range id.Members {
 		if m.ServerID == "" || m.Address == "" {
 			return fmt.Errorf("invalid member %.40q at %.40q: want a server ID and an address", m.ServerID, m.Address)

@@ -96,10 +96,12 @@ func Open(dir, name string) (*Dir, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, fmt.Errorf("data directory: %w", err)
 	}
+
 	lock, err := takeLock(dir)
 	if err != nil {
 		return nil, err
 	}
+
 	f := &Dir{dir: dir, lock: lock}
 	if err := f.check(name); err != nil {
 		return nil, errors.Join(err, f.Close())
@@ -114,6 +116,7 @@ func (f *Dir) Touch(self Identity) error {
 	if err != nil {
 		return err
 	}
+
 	_ = dir.Close()
 	paths := []string{f.dir}
 	if self.HasLog() {
@@ -122,15 +125,18 @@ func (f *Dir) Touch(self Identity) error {
 	if self.HasCheckpoints() {
 		paths = append(paths, filepath.Join(f.dir, CheckpointsFile))
 	}
+
 	for _, path := range paths {
 		if err := unix.Faccessat(unix.AT_FDCWD, path, unix.W_OK, unix.AT_EACCESS); err != nil {
 			return &fs.PathError{Op: "access", Path: path, Err: err}
 		}
 	}
+
 	lock := filepath.Join(f.dir, lockFile)
 	if err := unix.Utimes(lock, nil); err != nil {
 		return &fs.PathError{Op: "touch", Path: lock, Err: err}
 	}
+
 	var disk unix.Statfs_t
 	if unix.Statfs(f.dir, &disk) != nil { // not every file system supports it
 		return nil
@@ -155,6 +161,7 @@ func takeLock(dir string) (*os.File, error) {
 	if err != nil {
 		return nil, fmt.Errorf("data directory: %w", err)
 	}
+
 	err = unix.Flock(int(lock.Fd()), unix.LOCK_EX|unix.LOCK_NB)
 	if errors.Is(err, unix.EWOULDBLOCK) {
 		err = &LockedError{Dir: dir, PID: readPID(lock)}
@@ -194,14 +201,17 @@ func (d *Dir) check(name string) error {
 	if err != nil {
 		return err
 	}
+
 	hasLog, err := nonEmpty(filepath.Join(d.dir, LogFile))
 	if err != nil {
 		return err
 	}
+
 	hasSnapshots, err := nonEmpty(filepath.Join(d.dir, SnapshotsDir))
 	if err != nil {
 		return err
 	}
+
 	switch {
 	case !found && hasLog:
 		return &UnusableError{Dir: d.dir, Cause: fmt.Errorf("it has a log (%s) but no %s", LogFile, identityFile)}
@@ -226,6 +236,7 @@ func (d *Dir) Load() (Identity, bool, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return Identity{}, false, nil
 	}
+
 	var id Identity
 	if err == nil {
 		id, err = decode(b)
@@ -245,10 +256,12 @@ func (d *Dir) Save(id Identity) error {
 	if err := id.Validate(); err != nil {
 		return err
 	}
+
 	b, err := encode(id)
 	if err != nil {
 		return fmt.Errorf("data directory: %w", err)
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.lock == nil {

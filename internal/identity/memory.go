@@ -26,6 +26,7 @@ func (m *Memory) Save(id Identity) error {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.id, m.saved = id.clone(), true
+	m.id = id.clone()
+	m.saved = true
 	return nil
 }

@@ -54,7 +54,9 @@ func (q *queue) drain() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for len(q.lines) > 0 {
-		write, report, gap := q.lines[0], q.reportGap, q.dropped-q.reported
+		write := q.lines[0]
+		report := q.reportGap
+		gap := q.dropped - q.reported
 		q.lines = q.lines[1:]
 		if gap > 0 && q.try(func() error { return report(gap) }) {
 			q.reported += gap
@@ -63,8 +65,10 @@ func (q *queue) drain() {
 			q.dropped++
 		}
 	}
+
 	close(q.drained)
-	q.lines, q.drained = nil, nil
+	q.lines = nil
+	q.drained = nil
 }
 
 // try releases mu while it calls write. A panic counts as a failure.

@@ -75,12 +75,14 @@ func (l *limiter) allow(kind string, now time.Time) (ok bool, suppressed int) {
 	defer l.mu.Unlock()
 	w := l.window(kind, now)
 	if !now.Before(w.end) {
-		w.end, w.written = now.Add(l.interval), 0
+		w.end = now.Add(l.interval)
+		w.written = 0
 	}
 	if w.written == l.lines {
 		w.suppressed++
 		return false, 0
 	}
+
 	suppressed, w.suppressed = w.suppressed, 0
 	w.written++
 	return true, suppressed

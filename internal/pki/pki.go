@@ -68,9 +68,12 @@ func CreateCA(dir string, lifetime time.Duration) (Files, error) {
 	if err := os.MkdirAll(filepath.Dir(f.Cert), 0o700); err != nil {
 		return Files{}, errs.Errorf(leases.ErrInvalid, "%v", err)
 	}
+
 	// The suffix tells the old and the new CA apart while a cluster trusts both.
 	cert := template("coordd CA "+rand.Text()[:8], lifetime)
-	cert.IsCA, cert.MaxPathLenZero, cert.KeyUsage = true, true, x509.KeyUsageCertSign
+	cert.IsCA = true
+	cert.MaxPathLenZero = true
+	cert.KeyUsage = x509.KeyUsageCertSign
 	return f.write(cert, nil, nil)
 }
 
@@ -112,14 +115,17 @@ func Ensure(dir, name string, lifetime time.Duration, renew bool, hosts ...strin
 	if err := Validate(name, hosts...); err != nil {
 		return Files{}, err
 	}
+
 	f := paths(dir, name)
 	if _, err := os.Lstat(f.Cert); errors.Is(err, os.ErrNotExist) {
 		_ = os.Remove(f.Key) // issue reports one that remains
 	}
+
 	old, err := tls.LoadX509KeyPair(f.Cert, f.Key)
 	if names, ips := splitHosts(hosts); err == nil && !renew && slices.Equal(old.Leaf.DNSNames, names) &&
 		slices.EqualFunc(old.Leaf.IPAddresses, ips, net.IP.Equal) {
-		f.Hosts, f.Expires = hosts, old.Leaf.NotAfter
+		f.Hosts = hosts
+		f.Expires = old.Leaf.NotAfter
 		return f, nil
 	}
 	return issue(dir, name, lifetime, len(hosts) > 0, hosts)
@@ -175,7 +181,9 @@ func issue(dir, name string, lifetime time.Duration, member bool, hosts []string
 	if err := Validate(name, hosts...); err != nil {
 		return Files{}, err
 	}
-	f, cert := paths(dir, name), template(name, lifetime)
+
+	f := paths(dir, name)
+	cert := template(name, lifetime)
 	cert.DNSNames, cert.IPAddresses = splitHosts(hosts)
 	ca, err := tls.LoadX509KeyPair(f.CA, paths(dir, "ca").Key)
 	switch {
@@ -188,8 +196,10 @@ func issue(dir, name string, lifetime time.Duration, member bool, hosts []string
 	case cert.NotAfter.After(ca.Leaf.NotAfter):
 		cert.NotAfter = ca.Leaf.NotAfter
 	}
+
 	var key crypto.Signer
-	if f.Renewed = f.exist(); f.Renewed {
+	f.Renewed = f.exist()
+	if f.Renewed {
 		old, err := tls.LoadX509KeyPair(f.Cert, f.Key)
 		// A renewal must not give a client's key the rights of a member or of another name.
 		if err == nil &&
@@ -203,13 +213,16 @@ func issue(dir, name string, lifetime time.Duration, member bool, hosts []string
 		}
 		key = old.PrivateKey.(crypto.Signer)
 		if member && len(hosts) == 0 {
-			cert.DNSNames, cert.IPAddresses = old.Leaf.DNSNames, old.Leaf.IPAddresses
+			cert.DNSNames = old.Leaf.DNSNames
+			cert.IPAddresses = old.Leaf.IPAddresses
 		}
 	}
+
 	f.Hosts = slices.Clone(cert.DNSNames)
 	for _, ip := range cert.IPAddresses {
 		f.Hosts = append(f.Hosts, ip.String())
 	}
+
 	cert.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	if member {
 		if len(f.Hosts) == 0 {
@@ -246,10 +259,12 @@ func (f Files) write(cert *x509.Certificate, key crypto.Signer, ca *tls.Certific
 	if ca == nil {
 		ca = &tls.Certificate{Leaf: cert, PrivateKey: key}
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, cert, ca.Leaf, key.Public(), ca.PrivateKey)
 	if err != nil {
 		return Files{}, err
 	}
+
 	temp := f.Cert + "." + rand.Text()
 	if err := createPEM(temp, 0o644, "CERTIFICATE", der); err != nil {
 		return Files{}, err
@@ -257,6 +272,7 @@ func (f Files) write(cert *x509.Certificate, key crypto.Signer, ca *tls.Certific
 	if err := os.Rename(temp, f.Cert); err != nil {
 		return Files{}, errors.Join(err, os.Remove(temp))
 	}
+
 	f.Expires = cert.NotAfter
 	return f, nil
 }

@@ -164,5 +164,6 @@ func (s *Scheduler) retryOrGiveUp(t task, r Result) {
 	} else {
 		wait = s.plan.backOff(t, time.Now())
 	}
+
 	s.cfg.Warnf("cron %s: %s; retrying in %v", s.cfg.Name, cause, wait.Round(time.Millisecond))
 }

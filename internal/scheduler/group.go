@@ -81,6 +81,7 @@ func Definition(s *runs.Schedule, p Policy, atMost time.Duration, work ...string
 		atMost,
 		work,
 	)
+
 	sum := sha256.Sum256(text)
 	return binary.BigEndian.Uint32(sum[:])
 }
@@ -239,7 +240,8 @@ func (o *outageLog) record(started time.Time, err error) {
 		if o.logged {
 			o.warnf("cron: heartbeats reach the cluster again")
 		}
-		o.since, o.logged = time.Time{}, false
+		o.since = time.Time{}
+		o.logged = false
 		return
 	}
 
@@ -263,6 +265,7 @@ func (g *Group) nextHeartbeat(id leases.ID) (_ runs.Heartbeat, sent chan struct{
 		Reports:      map[string]runs.Report{},
 		ReloadFailed: g.reloadFailed,
 	}
+
 	for name, j := range g.jobs {
 		h.Reports[name] = runs.Report{Phase: j.phase(), Definition: j.definition}
 	}
@@ -270,6 +273,7 @@ func (g *Group) nextHeartbeat(id leases.ID) (_ runs.Heartbeat, sent chan struct{
 	if !g.unsent {
 		return h, make(chan struct{})
 	}
+
 	g.unsent = false
 	return h, g.sent
 }

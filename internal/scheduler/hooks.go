@@ -110,6 +110,7 @@ func (q *hookQueue) add(e Event) {
 		i = 0
 		q.events[1].More = true
 	}
+
 	q.cfg.Warnf("cron %s: no hook runs for key %q, because %d are waiting",
 		q.cfg.Name, q.events[i].Run.Key, maxQueuedHooks)
 	q.events = slices.Delete(q.events, i, i+1)

@@ -139,7 +139,8 @@ func (m *monitor) run(ctx context.Context) {
 
 		err := m.check(ctx)
 		if err == nil {
-			m.failingSince, m.outageReported = time.Time{}, false
+			m.failingSince = time.Time{}
+			m.outageReported = false
 		} else if ctx.Err() == nil {
 			m.checkFailed(err)
 			timer.Reset(recheckInterval)
@@ -244,6 +245,7 @@ func (m *monitor) suspects(job runs.Job, limits cutoffs) []suspect {
 			found[r.Key] = suspect{Event: Event{Run: r}}
 		}
 	}
+
 	maps.DeleteFunc(found, func(_ string, s suspect) bool { return m.isSettled(s.Run) })
 	maps.Copy(found, m.open)
 

@@ -74,6 +74,7 @@ func (t *Timer) poll() {
 		t.mu.Unlock()
 		return
 	}
+
 	t.done = true
 	t.mu.Unlock()
 	t.f()

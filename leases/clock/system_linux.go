@@ -60,6 +60,7 @@ func (c *cached) refresh(before, skew time.Duration) Instant {
 	if !ok {
 		return c.readDirectly()
 	}
+
 	offset := int64(boot) - int64(after)
 	for old := c.offset.Load(); old < offset && !c.offset.CompareAndSwap(old, offset); {
 		old = c.offset.Load()

@@ -88,7 +88,8 @@ func (j Job) Key(s *Schedule, started, now time.Time) (string, error) {
 			"the scheduler's clock is %s the cluster's, so it would run the old key %q; correct the clock",
 			DescribeOffset(-behind), ScheduledKey(s.Due(started)))
 	}
-	if due = cmp.Or(due, j.Due(s, j.Now)); due.IsZero() { // the first time may have come since
+	due = cmp.Or(due, j.Due(s, j.Now))
+	if due.IsZero() { // the first time may have come since
 		return "", nil
 	}
 	return ScheduledKey(due), CheckDue(due, j.Now)

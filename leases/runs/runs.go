@@ -138,7 +138,8 @@ func (r Run) GaveUp() bool { return r.Last && (r.Outcome == Failed || r.Outcome 
 
 // String describes r, as in `key "2026-12-25" was completed at ... by bill on host7 (token 7)`.
 func (r Run) String() string {
-	what, at := "was "+string(r.Outcome), r.FinishedAt
+	what := "was " + string(r.Outcome)
+	at := r.FinishedAt
 	switch r.Outcome {
 	case Skipped:
 		return fmt.Sprintf("key %q was due while the job was paused", r.Key)
@@ -149,7 +150,8 @@ func (r Run) String() string {
 	case Failed:
 		what = "failed"
 	case Started, Interrupted:
-		what, at = "has no result from the attempt started", r.StartedAt
+		what = "has no result from the attempt started"
+		at = r.StartedAt
 	}
 	return fmt.Sprintf("key %q %s at %s by %v with token %v", r.Key, what, at.UTC().Format(time.RFC3339),
 		r.Owner, r.Token)

@@ -53,7 +53,8 @@ func (s *Schedule) Warning() string { return s.warning }
 // ZoneWarning returns a warning if an expression names no zone, and would have other times in the zone of the
 // variable CRON_TZ or TZ. If host is true, it also checks a local zone that no variable sets. now must be local.
 func (s *Schedule) ZoneWarning(now time.Time, host bool) string {
-	zone, source := now.Location(), "this host's time zone"
+	zone := now.Location()
+	source := "this host's time zone"
 	if name := os.Getenv("CRON_TZ"); name != "" {
 		zone, _ = time.LoadLocation(name) // an unknown zone always gets the warning
 		source = "CRON_TZ=" + name
@@ -62,6 +63,7 @@ func (s *Schedule) ZoneWarning(now time.Time, host bool) string {
 	} else if !host {
 		return ""
 	}
+
 	local := &Schedule{parts: slices.Clone(s.parts)}
 	for i, e := range local.parts {
 		if !e.zoneGiven {
@@ -120,7 +122,8 @@ func (e expression) offset(t time.Time) time.Duration {
 
 // reached returns when the zone's clocks first show wall, which is given as UTC, or a later time.
 func (e expression) reached(wall time.Time) time.Time {
-	before, after := e.offset(wall.Add(-24*time.Hour)), e.offset(wall.Add(24*time.Hour))
+	before := e.offset(wall.Add(-24 * time.Hour))
+	after := e.offset(wall.Add(24 * time.Hour))
 	for _, offset := range []time.Duration{before, after} {
 		if at := wall.Add(-offset); e.offset(at) == offset {
 			return at
@@ -147,7 +150,8 @@ func (s *Schedule) Has(t time.Time) bool { return !t.IsZero() && s.Next(t.Add(-t
 // Due returns the scheduled time that a start at now counts for. That is the latest one, unless the
 // next is at most 10 s, and a quarter of their distance, away. Schedulers and clocks can be that early.
 func (s *Schedule) Due(now time.Time) time.Time {
-	latest, next := s.Latest(now), s.Next(now)
+	latest := s.Latest(now)
+	next := s.Next(now)
 	if next.Sub(now) <= min(maxEarly, next.Sub(latest)/4) {
 		return next
 	}

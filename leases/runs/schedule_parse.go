@@ -72,6 +72,7 @@ func (s *Schedule) parse() error {
 	if len(s.expr) > MaxSchedule {
 		return fmt.Errorf("it has more than %d bytes", MaxSchedule)
 	}
+
 	zone := ""
 	for text := range strings.SplitSeq(s.expr, ";") {
 		text = strings.TrimSpace(text)
@@ -104,6 +105,7 @@ func (s *Schedule) parseExpression(zone, text string) (_ *cron.SpecSchedule, err
 		}
 		return nil, fmt.Errorf(`%s has no fixed times; name them, as in "*/15 * * * *"`, text)
 	}
+
 	f := strings.Fields(text)
 	switch {
 	case randomValue.MatchString(text):
@@ -116,8 +118,10 @@ func (s *Schedule) parseExpression(zone, text string) (_ *cron.SpecSchedule, err
 		return nil, fmt.Errorf("found %d fields; write minute, hour, day, month and weekday, "+
 			"with ; between expressions", len(f))
 	}
+
 	f[5] = lastWeekday.ReplaceAllString(f[5], "$1#L")
-	day, weekday := f[3], f[5]
+	day := f[3]
+	weekday := f[5]
 	for i := range f {
 		items := strings.Split(f[i], ",")
 		for n := range items {
@@ -127,6 +131,7 @@ func (s *Schedule) parseExpression(zone, text string) (_ *cron.SpecSchedule, err
 		}
 		f[i] = strings.Join(items, ",")
 	}
+
 	parsed, err := parser.Parse(zone + strings.Join(f, " "))
 	spec, ok := parsed.(*cron.SpecSchedule)
 	if !ok {
@@ -153,17 +158,22 @@ func (s *Schedule) normalizeRange(item string, f field) (string, error) {
 	if m == nil || m[1] == item || strings.EqualFold(m[1], "L") || item == "*/1" || item == "?/1" {
 		return item, nil
 	}
-	first, last, open := f.value(m[1]), f.value(m[2]), m[2] == ""
+
+	first := f.value(m[1])
+	last := f.value(m[2])
+	open := m[2] == ""
 	if open {
 		last = max(first, f.max)
 		if strings.ContainsAny(m[1], "*?") {
 			first = f.min
 		}
 	}
+
 	step, _ := strconv.Atoi(cmp.Or(m[3], "1"))
 	if min(first, last) < f.min || step == 0 || first > last && step > 1 {
 		return "", fmt.Errorf("%s is not a valid range; write a rising one, such as %d-%d/2", item, f.min, f.max)
 	}
+
 	plain := fmt.Sprintf("%d-%d/%d", first, last, step)
 	if first <= last && step > last-first {
 		plain = strconv.Itoa(first)

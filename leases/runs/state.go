@@ -175,6 +175,7 @@ func (j Job) Problems() (all []string) {
 	if j.NoScheduler() {
 		all = append(all, "has no scheduler")
 	}
+
 	switch r := j.Failure(); {
 	case r.GaveUp():
 		all = append(all, fmt.Sprintf("gave up on %s after attempt %d", r.Key, r.Attempt))
@@ -188,6 +189,7 @@ func (j Job) Problems() (all []string) {
 	if lost := j.LostSites(); len(lost) > 0 {
 		all = append(all, "has lost its scheduler at "+strings.Join(lost, " and "))
 	}
+
 	for _, s := range j.Sites {
 		if s.ReloadFailed {
 			all = append(all, "is in a file that failed to reload at "+cmp.Or(s.Name, "an unnamed site"))

@@ -27,6 +27,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	describeErrors(doc)
 	allowNullMessages(doc.Components.Schemas)
 

@@ -17,7 +17,8 @@ func (c *Cluster) withLatency(store arbiter.Store) arbiter.Store {
 	if c.cfg.ArbiterRoundTrip == 0 {
 		return store
 	}
-	slow, delay := faulty.New(store), faulty.Delay(c.True, c.cfg.ArbiterRoundTrip/2)
+	slow := faulty.New(store)
+	delay := faulty.Delay(c.True, c.cfg.ArbiterRoundTrip/2)
 	slow.SetPlan(func(faulty.Call) faulty.Fault { return faulty.Fault{Before: delay, After: delay} })
 	return slow
 }

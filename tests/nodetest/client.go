@@ -53,29 +53,35 @@ func (c *Cluster) Client(name string, cfg ClientConfig) *Client {
 	if cfg.Addrs != nil {
 		addrs = cfg.Addrs
 	}
+
 	var network transport.Network = c.Net.Host(name)
 	if cfg.Network != nil {
 		network = cfg.Network(network)
 	}
+
 	conn, err := transport.Dial(transport.DialConfig{
 		Addrs: addrs, Network: network, TLS: c.clientTLS(name), NewClient: cfg.New,
 	})
 	if err != nil {
 		c.t.Fatal(err)
 	}
+
 	var backend leases.Backend = conn
 	if cfg.Backend != nil {
 		backend = cfg.Backend(backend)
 	}
+
 	machine := faulty.NewClock(c.True)
 	if cfg.Rate != 0 {
 		machine.SetRate(cfg.Rate)
 	}
+
 	opts := []client.Option{client.WithClock(machine), client.WithOwner(leases.Owner{Label: cmp.Or(cfg.Owner, name)})}
 	backend = c.History.Backend(name, backend)
 	if cfg.Tamper != nil {
 		backend = cfg.Tamper(backend)
 	}
+
 	k := &Client{Client: client.New(backend, opts...), Name: name, Clock: machine, cluster: c, conn: conn}
 	c.mu.Lock()
 	defer c.mu.Unlock()

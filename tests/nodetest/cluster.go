@@ -139,12 +139,15 @@ func newCluster(t testing.TB, cfg Config) *Cluster {
 	cfg.Nodes = cmp.Or(cfg.Nodes, 3)
 	cfg.ElectionTimeout = cmp.Or(cfg.ElectionTimeout, node.DefaultElectionTimeout)
 	if cfg.Delay == 0 {
-		cfg.Delay, cfg.Jitter = time.Millisecond, time.Millisecond
+		cfg.Delay = time.Millisecond
+		cfg.Jitter = time.Millisecond
 	}
+
 	c := &Cluster{
 		Net: memnet.New(cfg.Seed), Rand: rand.New(rand.NewPCG(cfg.Seed, 1)), True: clock.NewRuntime(),
 		t: t, cfg: cfg, acquires: map[string]int{}, sites: map[string]string{},
 	}
+
 	c.Net.DelayAll(cfg.Delay, cfg.Jitter)
 	c.History = history.NewRecorder(c.True)
 	for i := range cfg.Nodes + cfg.Spare {
@@ -153,6 +156,7 @@ func newCluster(t testing.TB, cfg Config) *Cluster {
 			electionTimeout: cfg.ElectionTimeout, writes: newGate(), proposals: newGate(),
 		})
 	}
+
 	for i, site := range cfg.Sites {
 		c.place(c.Host(i), site)
 	}
@@ -168,6 +172,7 @@ func newCluster(t testing.TB, cfg Config) *Cluster {
 			m.arbiterLink = faulty.New(c.withLatency(c.arbiter))
 		}
 	}
+
 	t.Cleanup(c.close)
 	return c
 }
@@ -214,6 +219,7 @@ func (c *Cluster) TryStart(i int) error {
 		Name: m.host, Listen: m.host + ":7420", Join: c.Addrs(), Bootstrap: true,
 		ElectionTimeout: m.electionTimeout, Network: c.Net.Host(m.host), Clock: m.clock, Log: c.cfg.Log,
 	}
+
 	hooks := nodehook.Hooks{
 		Rules: c.cfg.Rules, Build: m.build, Storage: m.disk.mount(m.writes, c.cfg.LogWrite),
 		Log:  func(l fsm.Log) fsm.Log { return &proposals{l, proposed, c} },
@@ -230,15 +236,19 @@ func (c *Cluster) TryStart(i int) error {
 			m.disk = newDisk()
 			hooks.Storage = m.disk.mount(m.writes, c.cfg.LogWrite)
 		}
-		cfg.Arbiter, cfg.RebootstrapAfter = c.openArbiter(m, cfg.Site), c.cfg.RebootstrapAfter
+		cfg.Arbiter = c.openArbiter(m, cfg.Site)
+		cfg.RebootstrapAfter = c.cfg.RebootstrapAfter
 		if !c.cfg.Unadopted {
-			cfg.Bootstrap, cfg.Join = false, nil
+			cfg.Bootstrap = false
+			cfg.Join = nil
 		}
 	}
+
 	cfg.TLS, cfg.Policy = m.tls, c.loadPolicy()
 	if c.cfg.Configure != nil {
 		c.cfg.Configure(&cfg)
 	}
+
 	nodehook.Set(&cfg, hooks)
 	n, err := node.New(cfg)
 	if err != nil {
@@ -247,6 +257,7 @@ func (c *Cluster) TryStart(i int) error {
 	if err := n.Start(c.t.Context()); err != nil {
 		return err
 	}
+
 	m.node.Store(n)
 	return nil
 }
@@ -254,7 +265,9 @@ func (c *Cluster) TryStart(i int) error {
 // configureRaft applies Config.SnapshotEvery.
 func (c *Cluster) configureRaft(r *raft.Config) {
 	if n := uint64(c.cfg.SnapshotEvery); n > 0 {
-		r.SnapshotInterval, r.SnapshotThreshold, r.TrailingLogs = 500*time.Millisecond, n, n
+		r.SnapshotInterval = 500 * time.Millisecond
+		r.SnapshotThreshold = n
+		r.TrailingLogs = n
 	}
 }
 
@@ -278,7 +291,8 @@ func (c *Cluster) Serving() (leader int, ok bool) {
 			continue
 		}
 		if s := n.Status(); s.Serving && s.Term > newest {
-			leader, newest = i, s.Term
+			leader = i
+			newest = s.Term
 		}
 	}
 	return leader, newest > 0
@@ -362,6 +376,7 @@ func (c *Cluster) close() {
 		m.writes.openAll()
 		m.proposals.openAll()
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	c.mu.Lock()
@@ -371,15 +386,18 @@ func (c *Cluster) close() {
 	for _, client := range clients {
 		closing.Go(func() { client.Close(ctx) })
 	}
+
 	closing.Wait()
 	for _, conn := range c.conns {
 		conn.Close()
 	}
+
 	for _, m := range c.members {
 		if n := m.node.Load(); n != nil {
 			closing.Go(func() { c.closeNode(n) })
 		}
 	}
+
 	closing.Wait()
 	c.crashed.Wait()
 	for _, m := range c.members {

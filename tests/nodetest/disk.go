@@ -35,7 +35,9 @@ func (d *disk) mount(g *gate, logWrite time.Duration) *nodehook.Storage {
 	s.Wipe = func() error {
 		d.store, d.snapshots = raft.NewInmemStore(), new(memsnapshot.Store)
 		m = &mounted{InmemStore: d.store, gate: g, archive: d.archive, delay: logWrite}
-		s.Logs, s.Stable, s.Snapshots = m, m, d.snapshots
+		s.Logs = m
+		s.Stable = m
+		s.Snapshots = d.snapshots
 		return nil
 	}
 	return s
@@ -109,7 +111,9 @@ var errDead = errors.New("node has crashed")
 func (g *gate) pass(f func() error) error {
 	for {
 		g.mu.Lock()
-		dead, closed, changed := g.dead, g.closed > 0, g.changed
+		dead := g.dead
+		closed := g.closed > 0
+		changed := g.changed
 		g.mu.Unlock()
 		switch {
 		case dead:

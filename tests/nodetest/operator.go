@@ -49,6 +49,7 @@ func (o *Operator) Break(
 		}
 		return err
 	})
+
 	o.cluster.Logf("%s: %+v, %v", o.host, b, err)
 	return b, err
 }

@@ -39,6 +39,7 @@ func (c *Cluster) log(i int) (log []*raft.Log) {
 	if err != nil {
 		c.t.Error(err)
 	}
+
 	entry := c.members[i].disk.archive.at(last)
 	for at := last; at > 0 && entry != nil; at-- {
 		log = append(log, entry)
@@ -50,6 +51,7 @@ func (c *Cluster) log(i int) (log []*raft.Log) {
 		}
 		entry = before
 	}
+
 	slices.Reverse(log)
 	return log
 }

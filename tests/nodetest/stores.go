@@ -69,6 +69,7 @@ func (l storeLink) call() arbiter.Store {
 	if plan := l.plan.Load(); plan != nil && *plan != nil {
 		f.Kind = (*plan)(l.site)
 	}
+
 	s := faulty.New(l.data.Load())
 	switch f.Kind {
 	case faulty.LostRequest, faulty.LostResponse:
@@ -80,6 +81,7 @@ func (l storeLink) call() arbiter.Store {
 			}
 		}
 	}
+
 	s.SetPlan(func(call faulty.Call) faulty.Fault {
 		if observe := l.Observe.Load(); observe != nil {
 			f.Before = func(ctx context.Context) { half(ctx); (*observe)(l.data.Load(), call) }
@@ -158,11 +160,14 @@ func (c *Cluster) openArbiter(m *member, site string) arbiter.Store {
 	if c.arbiter != nil {
 		replicas[0].Store = unlisted{m.arbiterLink}
 	}
+
 	s := replicated.New(c.arbiterID, replicas, nil)
 	m.replicated.all = append(m.replicated.all, s)
-	if m.replicated.current.Store(s); c.arbiter != nil {
+	m.replicated.current.Store(s)
+	if c.arbiter != nil {
 		return s
 	}
+
 	type reporter interface{ Health() arbiter.Health }
 	return struct {
 		arbiter.Store
@@ -184,10 +189,12 @@ func (c *Cluster) peek(key string) []byte {
 		reg, _ := c.arbiter.Load(context.Background(), key)
 		return value(reg.Data)
 	}
+
 	type record struct {
 		Accepted struct{ Version arbiter.Version }
 		data     []byte
 	}
+
 	records := make([]record, len(c.stores))
 	for i, s := range c.stores {
 		reg, _ := s.data.Load().Load(context.Background(), key)
@@ -196,6 +203,7 @@ func (c *Cluster) peek(key string) []byte {
 			records[i].data = data
 		}
 	}
+
 	slices.SortFunc(records, func(a, b record) int { return cmp.Compare(a.Accepted.Version, b.Accepted.Version) })
 	return records[len(records)/2].data
 }
@@ -211,8 +219,10 @@ func (c *Cluster) disturbStores(stop <-chan struct{}) {
 			return true
 		}
 	}
+
 	for more := true; more; more = wait(time.Second) {
-		s, share := c.stores[r.IntN(len(c.stores))], []float64{0.3, 1}[r.IntN(2)]
+		s := c.stores[r.IntN(len(c.stores))]
+		share := []float64{0.3, 1}[r.IntN(2)]
 		kind := []faulty.Kind{faulty.LostRequest, faulty.LostResponse, faulty.Late, faulty.Unreachable}[r.IntN(4)]
 		c.Logf("store %s: %v in %.0f%% of the calls", s.Site, kind, 100*share)
 		s.SetFault(func(string) faulty.Kind {

@@ -17,7 +17,9 @@ func (s *Sim) apply(t Step) {
 	if s.tracing {
 		s.lines = append(s.lines, "* "+t.String()[2:])
 	}
-	a, c := s.nodes[t.A], s.clients[t.C]
+
+	a := s.nodes[t.A]
+	c := s.clients[t.C]
 	until := s.now + t.For
 	switch t.Kind {
 	case Crash, Wipe:
@@ -200,18 +202,21 @@ func (s *Sim) force(a *node, d time.Duration) {
 	if s.root.Mode != authority.Raft || slices.Contains(s.root.Candidates, a.name) {
 		return
 	}
+
 	for _, n := range s.nodes {
 		if slices.Contains(s.root.Candidates, n.name) {
 			s.crashUntil(n, true, s.now+3*s.lease+d)
 			if v := n.server; v != nil {
 				v.gone = true
-				n.server, n.cluster = nil, leases.ID{}
+				n.server = nil
+				n.cluster = leases.ID{}
 			}
 		}
 	}
 	if !a.up {
 		a.start()
 	}
+
 	deadline := s.now + 3*s.lease // the operator's call times out before the others restart
 	a.after(s.lease/10, func() {
 		if s.now >= deadline {

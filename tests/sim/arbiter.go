@@ -35,12 +35,14 @@ var errUnreachable = fmt.Errorf("%w: simulated", arbiter.ErrUnreachable)
 
 // load reads a register for n and passes the result to done.
 func (a *store) load(n *node, key int, done func(arbiter.Register, error)) {
-	s, generation := a.s, n.generation
+	s := a.s
+	generation := n.generation
 	respond := func(d time.Duration, reg arbiter.Register, err error) {
 		if n.generation == generation {
 			n.after(d, func() { done(reg, err) })
 		}
 	}
+
 	switch {
 	case s.now < n.throttled:
 		respond(n.latency(), arbiter.Register{}, errUnreachable)
@@ -49,8 +51,10 @@ func (a *store) load(n *node, key int, done func(arbiter.Register, error)) {
 		respond(n.timeout(), arbiter.Register{}, errUnreachable)
 		return
 	}
+
 	s.after(n.latency(), nil, driver, func() {
-		reg, err := a.regs[key], error(nil)
+		reg := a.regs[key]
+		err := error(nil)
 		if a.readThrough != nil {
 			reg, err = a.readThrough(n, key)
 		}
@@ -86,6 +90,7 @@ func (a *store) swap(n *node, key int, from arbiter.Version, w arbiter.Write, do
 		a.timeOut(c, n.timeout())
 		return
 	}
+
 	switch late := n.chance(s.p.Late) || s.now < n.slow; {
 	case s.now < max(n.throttled, n.readOnly):
 		a.respond(c, n.latency(), errUnreachable)
@@ -119,6 +124,7 @@ func (a *store) timeOut(c *write, d time.Duration) {
 	if c.n.generation != c.generation {
 		return
 	}
+
 	c.n.after(d, func() {
 		if c.completed {
 			return
@@ -163,5 +169,6 @@ func (a *store) effect(c *write) {
 		a.timeOut(c, c.n.timeout())
 		return
 	}
+
 	a.respond(c, c.n.latency(), err)
 }

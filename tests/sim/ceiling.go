@@ -22,7 +22,8 @@ func (le *lessor) allows(ttl time.Duration) bool {
 // ceiling returns the desired TTL ceiling. It follows the longest TTL in use, rising immediately
 // and dropping after a delay.
 func (le *lessor) ceiling() time.Duration {
-	s, root := le.n.s, &le.n.root
+	s := le.n.s
+	root := &le.n.root
 	floor := s.params.MinGrace()
 	use := floor
 	if s.rules.On(rules.CeilingLowered) {
@@ -34,6 +35,7 @@ func (le *lessor) ceiling() time.Duration {
 			use = max(use, time.Duration(le.proposedTTLMs[i])*time.Millisecond)
 		}
 	}
+
 	want := max(use, le.wantedTTL)
 	if le.wantedTTL != 0 && le.wantedTTL <= le.n.machine.Ceiling() {
 		le.wantedTTL = 0
@@ -41,9 +43,11 @@ func (le *lessor) ceiling() time.Duration {
 	if !s.rules.On(rules.CeilingRaised) {
 		want = min(want, root.Ceiling())
 	}
+
 	switch {
 	case want >= root.Ceiling():
-		le.slackSince, le.limit = 0, 0
+		le.slackSince = 0
+		le.limit = 0
 		return want
 	case le.slackSince == 0:
 		le.slackSince = s.now

@@ -96,14 +96,18 @@ func (a *attempt) send(k kind, epoch uint32) {
 		wait:  a.wait,
 		proof: a.proof, epoch: epoch, sent: c.clock(),
 	}
+
 	to := *c.preferred(a.name)
 	if c.chance(c.s.p.Misroute) {
 		to = c.rng.IntN(len(c.s.nodes))
 	}
+
 	c.s.deliver(r, to, c.latency())
-	copies, late := c.s.p.Duplicate, c.s.p.LateBy
+	copies := c.s.p.Duplicate
+	late := c.s.p.LateBy
 	if k == reclaim { // delayed reclaims are the most dangerous (S13, S14)
-		copies, late = 10*copies, 4*late
+		copies = 10 * copies
+		late = 4 * late
 	}
 	if c.chance(copies) { // duplicate the request, with a random delay and destination
 		c.s.deliver(r, c.rng.IntN(len(c.s.nodes)), time.Duration(c.rng.Int64N(int64(late))))
@@ -125,7 +129,8 @@ func (c *client) latency() time.Duration {
 
 // deliver passes r to a node after d, unless the network drops it.
 func (s *Sim) deliver(r *request, to int, d time.Duration) {
-	n, c := s.nodes[to], r.a.c
+	n := s.nodes[to]
+	c := r.a.c
 	if c.chance(s.p.Lose) {
 		return
 	}
@@ -166,11 +171,14 @@ func (n *node) reply(r *request, a response) {
 		r.respond(a)
 		return
 	}
-	s, c := n.s, r.a.c
+
+	s := n.s
+	c := r.a.c
 	s.checkRejection(n, r, a)
 	if c.chance(s.p.Lose) || s.responsesCut[n.id][c.id] > s.now {
 		return
 	}
+
 	c.after(c.latency(), func() {
 		if a.err == nil && !c.pinned {
 			*c.preferred(r.name) = n.id
@@ -203,6 +211,7 @@ func (a *attempt) receive(r *request, resp response) {
 		a.c.s.trace("%s receives: %s %s %s: %v %v", a.c.name, kinds[r.kind], leaseNames[a.name], show(r.token),
 			show(resp.grant.Token), resp.err)
 	}
+
 	switch r.kind {
 	case acquire:
 		a.acquired(resp, now)
@@ -231,6 +240,7 @@ func (a *attempt) sendAcquire() {
 	if a.holder.Attempted(c.clock()) != holder.Send {
 		return
 	}
+
 	a.send(acquire, 0)
 	a.tries++
 	tries := a.tries
@@ -289,6 +299,7 @@ func (a *attempt) renewed(r *request, resp response, now clock.Instant) {
 		}
 		return
 	}
+
 	h.RenewFailed(resp.err)
 	if h.Stage() == holder.Held || h.Stage() == holder.Confirming {
 		a.switchNode()
@@ -337,6 +348,7 @@ func (a *attempt) renew() {
 	if v != holder.Send {
 		return
 	}
+
 	a.send(renew, 0)
 	c := a.c
 	a.timerID++
@@ -354,7 +366,8 @@ func (a *attempt) relinquish(k kind) {
 	if !a.holder.Release(a.c.clock()) {
 		return
 	}
-	a.ended, a.tries = true, 0
+	a.ended = true
+	a.tries = 0
 	a.send(k, 0)
 }
 
@@ -362,7 +375,8 @@ func (a *attempt) withdraw() {
 	if !a.holder.Withdraw(errWithdrawn) {
 		return
 	}
-	a.ended, a.tries = true, 0
+	a.ended = true
+	a.tries = 0
 	a.send(withdraw, 0)
 }
 

@@ -52,11 +52,13 @@ func (d *delegate) drive() {
 	if d.pending != nil {
 		return
 	}
+
 	needTokens := false
 	if d.table != nil {
 		unused, _ := d.table.Unused()
 		needTokens = unused < 2
 	}
+
 	req, at := d.machine.Next(n.clock(), needTokens)
 	switch wake := n.skew.when(at); {
 	case req != nil:
@@ -85,6 +87,7 @@ func (d *delegate) send(req *delegation.Request) {
 		kind: delegationKinds[op.Kind], name: domain, session: op.Session, attempt: op.Attempt, token: op.Token,
 		ttl: op.TTL, epoch: op.Epoch, proof: req.Proof,
 	}
+
 	generation := n.generation
 	r.respond = func(resp response) {
 		to.message(n, func() {
@@ -93,6 +96,7 @@ func (d *delegate) send(req *delegation.Request) {
 			}
 		})
 	}
+
 	n.message(to, func() { to.handle(r) })
 }
 
@@ -121,14 +125,17 @@ func (d *delegate) receive(req *delegation.Request, resp delegation.Response) {
 			show(resp.Block.First), resp.Err)
 	}
 	if d.pending == req {
-		if d.pending = nil; resp.Err != nil {
+		d.pending = nil
+		if resp.Err != nil {
 			d.via = n.rng.IntN(len(s.nodes))
 		}
 	}
+
 	block := d.machine.Handle(req, resp, n.clock())
 	if d.table == nil && d.machine.Ref().Token != 0 {
 		d.table = table.NewDomain(s.rules, d.machine.Ref(), d.inherited)
-		if s.counts.Delegations++; len(d.inherited) > 0 {
+		s.counts.Delegations++
+		if len(d.inherited) > 0 {
 			s.counts.Inherited++
 			d.deadline = n.clock().Add(leases.AddDrift(d.inherited[0].TTL))
 		}
@@ -137,6 +144,7 @@ func (d *delegate) receive(req *delegation.Request, resp delegation.Response) {
 		block.Count = min(block.Count, 2) // the rest is wasted, so that blocks run out often
 		d.table.AddBlock(block)
 	}
+
 	d.drive()
 }
 
@@ -157,6 +165,7 @@ func (n *node) handleDelegated(r *request) {
 	if r.kind == acquire {
 		n.take(handover{})
 	}
+
 	n.reply(r, response{err: errNoWindow})
 }
 
@@ -171,10 +180,12 @@ func (d *delegate) held() *leases.Lease {
 }
 
 func (d *delegate) serve(r *request) response {
-	now, l := d.n.clock(), d.held()
+	now := d.n.clock()
+	l := d.held()
 	op := table.Op{
 		Epoch: d.table.Epoch(), Name: leaseNames[delegated], Session: r.session, Attempt: r.attempt, Token: r.token,
 	}
+
 	holds := l != nil && l.Token == r.token && l.Session == r.session
 	if r.kind == acquire || r.kind == renew && holds {
 		op.TTL = r.ttl
@@ -182,6 +193,7 @@ func (d *delegate) serve(r *request) response {
 	if d.machine.Covers(now, op.TTL) != nil {
 		return response{err: errNoWindow}
 	}
+
 	switch r.kind {
 	case acquire:
 		op.Kind = table.KindAcquire
@@ -243,7 +255,9 @@ func (d *delegate) handOver(successors ...*node) {
 func delegationOp(r *request) table.Op {
 	op := table.Op{Kind: table.KindReserve, Name: leaseNames[r.name], Session: r.session, Token: r.token, Count: 2}
 	if r.kind == grantDomain {
-		op.Kind, op.Attempt, op.TTL = table.KindDelegate, r.attempt, r.ttl
+		op.Kind = table.KindDelegate
+		op.Attempt = r.attempt
+		op.TTL = r.ttl
 	}
 	return op
 }
@@ -266,6 +280,7 @@ func (le *lessor) delegation(r *request) {
 		le.n.reply(r, response{err: errNoWindow})
 		return
 	}
+
 	op := delegationOp(r)
 	le.domainTTLs = append(le.domainTTLs, r.ttl)
 	le.propose(&op, func(res table.Result, err error) {

@@ -26,6 +26,7 @@ func (n *node) drive() {
 	for _, a := range actions {
 		n.perform(a)
 	}
+
 	n.syncServing()
 	at := n.skew.when(wake)
 	if n.wake <= n.s.now || at < n.wake {
@@ -49,10 +50,12 @@ func (n *node) state() authority.NodeState {
 			f.HasLeader = f.HasLeader || m.seesLeader(n.root.Group)
 		}
 	}
+
 	f.Alive = s.names(alive)
 	f.UnrenewedLeases = slices.ContainsFunc(n.fallback.shards, func(k *shard) bool {
 		return k.machine.HasUnrenewed(s.params.MaxAwaitedTTL())
 	})
+
 	v := n.server
 	if v == nil {
 		return f
@@ -60,18 +63,22 @@ func (n *node) state() authority.NodeState {
 	if s.p.Members {
 		f.Self = v.asMember()
 	}
+
 	f.Group, f.Epoch, f.Term = v.g.id, v.table.Epoch(), v.term
 	f.QuorumLost = len(v.last().config.voters) > 0 &&
 		!v.majority(func(w *server) bool { return alive&(1<<w.n.id) != 0 })
 	if !v.isLeader {
 		return f
 	}
+
 	f.Leading, f.Ready, f.VoterNames = true, v.caughtUp(), s.names(v.last().config.voters.nodes())
 	f.Candidates = s.names(v.candidates() | s.listed)
 	if s.p.Ephemeral {
 		f.Members = v.rootMembers()
 	}
-	f.Voters, f.ChangingVoters = v.voters(), s.now < v.changingVotersUntil
+
+	f.Voters = v.voters()
+	f.ChangingVoters = s.now < v.changingVotersUntil
 	f.Bump = v.table.Counter() >= s.p.Bump
 	if f.Bump && s.p.Raise > 0 {
 		f.Raise = f.Epoch + s.p.Raise
@@ -180,7 +187,8 @@ func (n *node) requestPromise(m *node, p authority.Promise) {
 		}
 		v := m.server
 		follows := v != nil && v.g.id == p.Group && v.term == p.Term && v.leader >= 0
-		yes, canLead := m.machine.Promise(m.clock(), p, follows), m.machine.CanLead(m.clock())
+		yes := m.machine.Promise(m.clock(), p, follows)
+		canLead := m.machine.CanLead(m.clock())
 		if !s.linked(m, n) {
 			return
 		}
@@ -202,6 +210,7 @@ func (n *node) transferLeadership(a authority.TransferLeadership) {
 	if v == nil || !v.isLeader {
 		return
 	}
+
 	for _, name := range a.Targets {
 		w := n.s.nodes[slices.Index(nodeNames[:], name)].server
 		if w == nil || w.g != v.g || !w.voter() || !v.reaches(w) || !w.reaches(v) {
@@ -221,18 +230,24 @@ func (n *node) transferLeadership(a authority.TransferLeadership) {
 func (n *node) changeGroup(id leases.ID, a authority.Action) {
 	s := n.s
 	if old := n.server; old != nil {
-		old.isLeader, old.gone, old.proposals = false, true, nil
-		n.server, n.lessor = nil, nil
+		old.isLeader = false
+		old.gone = true
+		old.proposals = nil
+		n.server = nil
+		n.lessor = nil
 	}
+
 	g := s.group(id)
 	_, forms := a.(authority.FormGroup)
 	if s.tracing {
 		s.trace("%s %s group %.2v", n.name, map[bool]string{true: "forms", false: "joins"}[forms], id)
 	}
+
 	n.server = s.newServer(g, n)
 	if forms {
 		n.bootstrapGroup(max(n.root.Epoch, 1))
 	}
+
 	s.after(n.latency(), &n.process, driver, func() {
 		n.machine.GroupChanged(n.clock(), a, nil)
 		n.drive()
@@ -260,6 +275,7 @@ func (n *node) proposeInternal(op *table.Op, done func(table.Result, error)) {
 		n.after(n.latency(), func() { done(table.Result{}, errNotLeading) })
 		return
 	}
+
 	completed := false
 	once := func(res table.Result, err error) {
 		if !completed {
@@ -267,6 +283,7 @@ func (n *node) proposeInternal(op *table.Op, done func(table.Result, error)) {
 			done(res, err)
 		}
 	}
+
 	v.propose(op, v.term, internal, nil, once)
 	// The caller retries after this timeout, although the first proposal may still apply.
 	n.after(n.s.lease/2, func() { once(table.Result{}, errDeposed) })

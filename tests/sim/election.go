@@ -24,6 +24,7 @@ func (v *server) campaign(transfer bool) {
 	}) {
 		return
 	}
+
 	v.observeTerm(v.term + 1)
 	v.voted = v.id
 	if v.majority(func(w *server) bool {
@@ -37,7 +38,8 @@ func (v *server) campaign(transfer bool) {
 		if w.term > v.term || w.voted >= 0 && w.voted != v.id || w.newer(v) {
 			return false
 		}
-		w.voted, w.lastContact = v.id, s.now
+		w.voted = v.id
+		w.lastContact = s.now
 		return w.reaches(v)
 	}) {
 		v.becomeLeader()
@@ -46,7 +48,8 @@ func (v *server) campaign(transfer bool) {
 
 // newer reports whether w's log is more up to date than v's.
 func (w *server) newer(v *server) bool {
-	a, b := w.last().term, v.last().term
+	a := w.last().term
+	b := v.last().term
 	return a > b || a == b && len(w.log) > len(v.log)
 }
 
@@ -59,28 +62,34 @@ func (v *server) observeTerm(term uint64) {
 // stepDown makes v a follower in term, with no known leader.
 func (v *server) stepDown(term uint64) {
 	if term > v.term {
-		v.term, v.voted = term, -1
+		v.term = term
+		v.voted = -1
 	}
+
 	v.leader = -1
 	if !v.isLeader {
 		return
 	}
+
 	v.isLeader = false
 	v.lastContact = v.s.now
 	if v.s.tracing {
 		v.s.trace("%s steps down in term %d", v.n.name, v.term)
 	}
+
 	lost := v.proposals
 	v.proposals = nil
 	for _, p := range lost {
 		v.respond(p, table.Result{}, errDeposed)
 	}
+
 	v.n.scheduleDrive()
 }
 
 func (v *server) becomeLeader() {
 	s := v.s
-	v.isLeader, v.leader = true, v.id
+	v.isLeader = true
+	v.leader = v.id
 	v.match = make([]int, len(v.g.servers), len(v.g.servers)+4)
 	v.contact = make([]Time, len(v.g.servers), len(v.g.servers)+4)
 	for i := range v.contact {
@@ -89,10 +98,12 @@ func (v *server) becomeLeader() {
 	if s.tracing {
 		s.trace("%s leads term %d", v.n.name, v.term)
 	}
+
 	s.counts.Elections++
 	if slices.Contains(v.g.leaders, v.term) {
 		s.violate("raft", "term %d of group %.2v has two leaders", v.term, v.g.id)
 	}
+
 	v.g.leaders = append(v.g.leaders, v.term)
 	v.append(entry{})
 	v.termStart = len(v.log)

@@ -17,6 +17,7 @@ func (n *node) rewrite(index int, m *fallback.Rewrite, done func([]*leases.Lease
 		done(m.Result())
 		return
 	}
+
 	again := func() { n.rewrite(index, m, done) }
 	act, at := m.Next(n.clock())
 	switch act := act.(type) {
@@ -48,11 +49,13 @@ func (n *node) verify(a authority.Verify) {
 			n.done(a, err)
 		}
 	}
+
 	n.after(a.Limit, func() { end(errTimeout) })
 	for k := range left {
 		n.rewrite(k, fallback.NewVerify(uint32(k), func() arbiter.Nonce { return nonce(n.rng) }, a.Epoch),
 			func(_ []*leases.Lease, err error) {
-				if left--; left == 0 || err != nil {
+				left--
+				if left == 0 || err != nil {
 					end(err)
 				}
 			})
@@ -95,6 +98,7 @@ func (n *node) importParts(a authority.Import, all []*leases.Lease) {
 			n.done(a, err)
 		}
 	}
+
 	var next func(rest []*leases.Lease)
 	next = func(rest []*leases.Lease) {
 		if len(rest) == 0 {
@@ -111,6 +115,7 @@ func (n *node) importParts(a authority.Import, all []*leases.Lease) {
 				next(rest[len(some):])
 			})
 	}
+
 	next(all)
 }
 
@@ -132,14 +137,17 @@ func (n *node) installAll(a authority.Action, epoch, raftEpoch uint32, all []*le
 		k := n.s.shardOf(l.Name)
 		byShard[k] = append(byShard[k], l)
 	}
+
 	left := len(byShard)
 	var failed error
 	end := func(_ []*leases.Lease, err error) {
 		failed = errors.Join(failed, err)
-		if left--; left == 0 {
+		left--
+		if left == 0 {
 			n.after(0, func() { n.done(a, failed) })
 		}
 	}
+
 	for k, held := range byShard {
 		n.rewrite(k, fallback.NewInstall(uint32(k), shards, n.s.rules, func() arbiter.Nonce { return nonce(n.rng) },
 			epoch, raftEpoch, held), end)

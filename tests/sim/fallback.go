@@ -71,11 +71,13 @@ func (le *fallbackLessor) serve() {
 			q.waiting = nil
 		}
 	}
+
 	le.cfg = cfg
 	for _, k := range le.shards {
 		k.machine.Serve(cfg)
 		k.drive()
 	}
+
 	for i := range le.queues {
 		le.advance(i)
 	}
@@ -106,10 +108,12 @@ func (k *shard) wakeAt(i clock.Instant) {
 	if i.Sub(n.clock()) > time.Hour {
 		return // no timer is needed
 	}
+
 	at := n.skew.when(i)
 	if k.wake > n.s.now && k.wake <= at {
 		return
 	}
+
 	k.wake = at
 	n.s.at(at, &n.process, driver, func() {
 		if k.wake == at {
@@ -133,6 +137,7 @@ func (k *shard) handleEvents(events []fallback.Event) {
 		k.r.n.machine.Reread(k.r.n.clock())
 		k.r.n.scheduleDrive()
 	}
+
 	k.drive()
 }
 
@@ -162,7 +167,9 @@ func (le *fallbackLessor) handle(q *request) {
 			le.n.reply(q, response{err: &leases.NotHeldError{Name: op.Name, Token: op.Token}})
 			return
 		}
-		op.Kind, op.Epoch, op.TTL = table.KindReclaim, q.epoch, q.ttl
+		op.Kind = table.KindReclaim
+		op.Epoch = q.epoch
+		op.TTL = q.ttl
 		le.renew(q, op)
 	case release:
 		op.Kind = table.KindRelease
@@ -170,7 +177,8 @@ func (le *fallbackLessor) handle(q *request) {
 	case withdraw:
 		le.withdrawn = append(le.withdrawn, q.attempt)
 		le.queues[q.name].drop(le.n, q.attempt)
-		op.Kind, op.Attempt = table.KindWithdraw, q.attempt
+		op.Kind = table.KindWithdraw
+		op.Attempt = q.attempt
 		le.finish(q, op)
 	case transfer:
 		le.transfer(q, op)
@@ -213,7 +221,8 @@ func isGrace(err error) bool {
 }
 
 func (le *fallbackLessor) acquire(q *request) {
-	n, waiters := le.n, &le.queues[q.name]
+	n := le.n
+	waiters := &le.queues[q.name]
 	switch {
 	case slices.Contains(le.withdrawn, q.attempt):
 		n.reply(q, response{err: withdrawnError(q)})
@@ -230,6 +239,7 @@ func (le *fallbackLessor) acquire(q *request) {
 			le.propose(q.name)
 		}
 	}
+
 	le.updateWaiters(q.name)
 }
 
@@ -289,11 +299,15 @@ func (le *fallbackLessor) transfer(q *request, op table.Op) {
 		le.finish(q, op)
 		return
 	}
+
 	successor := waiters.waiting[0]
 	waiters.waiting = waiters.waiting[1:]
 	waiters.proposed = successor
 	h := successor.request
-	op.Kind, op.Successor, op.Attempt, op.TTL = table.KindTransfer, h.session, h.attempt, h.ttl
+	op.Kind = table.KindTransfer
+	op.Successor = h.session
+	op.Attempt = h.attempt
+	op.TTL = h.ttl
 	le.submit(op, func(res table.Result, err error) {
 		waiters.proposed = nil
 		switch {

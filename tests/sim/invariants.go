@@ -46,11 +46,13 @@ func (s *Sim) checkWindow(n *node) {
 
 // checkHold checks mutual exclusion and token order when a lease starts or is extended (I2, I3).
 func (s *Sim) checkHold(a *attempt) {
-	token, name := a.holder.Token(), a.name
+	token := a.holder.Token()
+	name := a.name
 	s.counts.Holds++
 	if s.tracing {
 		s.trace("%s holds %s %s for %v", a.c.name, leaseNames[name], show(token), a.holder.Deadline().Sub(a.c.clock()))
 	}
+
 	f := &s.fences[name]
 	for i := 0; i < len(f.holders); {
 		b := f.holders[i]
@@ -68,16 +70,19 @@ func (s *Sim) checkHold(a *attempt) {
 	if !slices.Contains(f.holders, a) {
 		f.holders = append(f.holders, a)
 	}
+
 	s.checkTokenUnique(a)
 	if s.root.Mode == authority.Raft && token.Epoch() < s.root.RaftEpoch && s.root.RaftEpoch-token.Epoch() > 1 {
 		s.counts.Kept++
 	}
+
 	switch {
 	case token < f.newest || token == f.newest && f.by != a:
 		s.violate("I3", "%s holds %s with token %s after %s held it with %s", a.c.name, leaseNames[name], show(token),
 			f.by.c.name, show(f.newest))
 	case token > f.newest:
-		f.newest, f.by = token, a
+		f.newest = token
+		f.by = a
 	}
 }
 
@@ -126,6 +131,7 @@ func (s *Sim) written(key int, old []byte, reg arbiter.Register) {
 		}
 		return
 	}
+
 	sh, err := table.DecodeShard(reg.Data)
 	if err != nil {
 		s.violate("I5", "shard %d: %v", key-1, err)
@@ -134,6 +140,7 @@ func (s *Sim) written(key int, old []byte, reg arbiter.Register) {
 	if s.tracing {
 		s.trace("shard %d: %s", key-1, showShard(sh))
 	}
+
 	for _, l := range sh.Leases {
 		s.checkNotStale(l, "shard")
 	}
@@ -174,11 +181,13 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 		s.violate("I1", "the root register: %v", err)
 		return
 	}
+
 	before := s.root
 	s.root = root
 	for _, name := range root.Candidates {
 		s.listed |= 1 << slices.Index(nodeNames[:], name)
 	}
+
 	s.counts.addRootChange(&before, &root)
 	if s.tracing {
 		s.trace("root: %s, epoch %d, raft epoch %d, group %.2v, owner %v, candidates %v, voters %v, ceiling %v, "+

@@ -53,6 +53,7 @@ func (n *node) serveWindow() {
 			n.s.counts.InheritedWindows++
 		}
 	}
+
 	n.unanimous = by == authority.ByUnanimity
 	t := n.lessor
 	if t != nil && !t.stopped {
@@ -64,6 +65,7 @@ func (n *node) serveWindow() {
 		t.stop()
 		t.acknowledge()
 	}
+
 	// After a window reopens, serving waits until the earlier proposals are applied (S59).
 	applying := n.s.rules.On(rules.WindowAgain) && t != nil && t.unfinished()
 	if left > 0 && !applying {
@@ -76,7 +78,8 @@ func (n *node) serveWindow() {
 // keepServing reports whether the lessor should continue. It outlives its term or window only if
 // the corresponding rule is disabled.
 func (le *lessor) keepServing(open bool) bool {
-	v, on := le.n.server, le.n.s.rules.On
+	v := le.n.server
+	on := le.n.s.rules.On
 	switch {
 	case v != le.v || !v.isLeader:
 		return false
@@ -150,7 +153,8 @@ func (le *lessor) expireAt(name int, token tokens.Token, at clock.Instant) {
 
 // expire proposes the expiry of a lease whose deadline has passed (W4).
 func (le *lessor) expire(name int, token tokens.Token) {
-	n, w := le.n, &le.deadlines[name]
+	n := le.n
+	w := &le.deadlines[name]
 	switch {
 	case n.lessor != le || le.stopped || w.token != token || w.expiring:
 		return
@@ -158,10 +162,12 @@ func (le *lessor) expire(name int, token tokens.Token) {
 		le.expireAt(name, token, w.deadline)
 		return
 	}
+
 	w.expiring = true
 	if n.s.tracing {
 		n.s.trace("%s decides to expire %s with token %s", n.name, leaseNames[name], show(token))
 	}
+
 	le.propose(&table.Op{Kind: table.KindExpire, Name: leaseNames[name], Token: token},
 		func(res table.Result, err error) {
 			if w := &le.deadlines[name]; err != nil && w.token == token {
@@ -268,6 +274,7 @@ func (le *lessor) renew(r *request) {
 		le.n.reply(r, response{})
 		return
 	}
+
 	le.quorumCheck(func(ok bool) { // only the current leader may reject a renewal (V1)
 		switch {
 		case !ok:
@@ -281,7 +288,9 @@ func (le *lessor) renew(r *request) {
 }
 
 func (le *lessor) tryRenew(r *request) bool {
-	l, w, now := le.find(r.name), &le.deadlines[r.name], le.n.clock()
+	l := le.find(r.name)
+	w := &le.deadlines[r.name]
+	now := le.n.clock()
 	if l == nil || l.Token != r.token || l.Session != r.session || l.Broken || w.token != r.token || w.expiring ||
 		!now.Before(w.deadline) {
 		return false
@@ -293,7 +302,8 @@ func (le *lessor) tryRenew(r *request) bool {
 
 // finish handles a release or withdrawal, which succeeds even if the lease does not exist.
 func (le *lessor) finish(r *request, op table.Op) {
-	op.Name, op.Session = leaseNames[r.name], r.session
+	op.Name = leaseNames[r.name]
+	op.Session = r.session
 	le.propose(&op, func(_ table.Result, err error) { le.n.reply(r, response{err: err}) })
 }
 
@@ -305,16 +315,19 @@ func (le *lessor) withdraw(r *request) {
 
 // transfer passes the lease to the first waiter, or releases it if there is none (W8).
 func (le *lessor) transfer(r *request) {
-	q, l := &le.queues[r.name], le.find(r.name)
+	q := &le.queues[r.name]
+	l := le.find(r.name)
 	if q.proposed != nil || l == nil || l.Token != r.token || l.Session != r.session || len(q.waiting) == 0 {
 		le.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
 		return
 	}
+
 	successor := q.waiting[0]
 	if !le.allows(successor.request.ttl) {
 		le.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
 		return
 	}
+
 	q.waiting = q.waiting[1:]
 	q.proposed = successor
 	h := successor.request
@@ -346,6 +359,7 @@ func (n *node) drain(a authority.Drain) {
 			n.done(a, err)
 		}
 	}
+
 	barrier := func() {
 		v := n.server
 		if v == nil || !v.isLeader {
@@ -355,10 +369,12 @@ func (n *node) drain(a authority.Drain) {
 		v.append(entry{proposal: &proposal{func(_ table.Result, err error) { end(err) }}})
 		v.scheduleReplicate()
 	}
+
 	n.after(n.s.lease/2, func() { end(errDeposed) })
 	if t := n.lessor; t != nil && t.inflight > 0 {
 		t.onDrained = barrier
 		return
 	}
+
 	barrier()
 }

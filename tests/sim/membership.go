@@ -63,6 +63,7 @@ func (v *server) reconcileMembers() {
 		}
 		return
 	}
+
 	current := v.last().config
 	for _, w := range v.g.servers {
 		switch {
@@ -104,7 +105,9 @@ func (v *server) mayVote(w *server) bool {
 // changeVoters asks for the voter record to be cleared, and changes the voters if it has been. The
 // change can be delayed until the voters are on record again, even into a later term (A4).
 func (v *server) changeVoters(voters, members incarnations) {
-	s, n, from := v.s, v.n, v.last().config
+	s := v.s
+	n := v.n
+	from := v.last().config
 	v.changingVotersUntil = s.now + 2*s.heartbeat
 	n.scheduleDrive()
 	if !n.machine.MayChangeVoters() {
@@ -113,6 +116,7 @@ func (v *server) changeVoters(voters, members incarnations) {
 	if len(voters) < len(from.voters) && n.chance(10*s.p.SlowBatch) {
 		v.changeDelayedUntil = s.now + Time(n.rng.Int64N(int64(s.lease)))
 	}
+
 	s.at(max(s.now, v.changeDelayedUntil), &n.process, raftLoop, func() {
 		if v.caughtUp() && v.last().config == from {
 			v.configure(voters, members)

@@ -76,7 +76,8 @@ func (n *node) start() {
 	s := n.s
 	n.generation++
 	n.up = true
-	n.pausedUntil, n.parked = [classes]Time{}, [classes][]parked{}
+	n.pausedUntil = [classes]Time{}
+	n.parked = [classes][]parked{}
 	n.machine = authority.New(authority.Config{
 		Name:             n.name,
 		Cluster:          n.cluster,
@@ -89,12 +90,18 @@ func (n *node) start() {
 		// The keys are distinct, so only the root's key works everywhere.
 		ProofKey: proof.Key{1, byte(n.id), byte(n.generation)},
 	})
-	n.root, n.version, n.wake, n.driveScheduled, n.lessor, n.batched = authority.Root{}, 0, 0, false, nil,
-		[classes]Time{}
+
+	n.root = authority.Root{}
+	n.version = 0
+	n.wake = 0
+	n.driveScheduled = false
+	n.lessor = nil
+	n.batched = [classes]Time{}
 	n.fallback = newFallbackLessor(n)
 	if n.server != nil {
 		n.server.restart()
 	}
+
 	s.after(n.latency(), &n.process, raftLoop, n.tick)
 	n.drive()
 }
@@ -103,15 +110,19 @@ func (n *node) start() {
 func (n *node) crash(wipe bool) {
 	n.generation++
 	n.up = false
-	n.lessor, n.delegate = nil, nil
+	n.lessor = nil
+	n.delegate = nil
 	v := n.server
 	if v == nil {
 		return
 	}
-	v.isLeader, v.proposals = false, nil
+
+	v.isLeader = false
+	v.proposals = nil
 	if wipe {
 		v.gone = true
-		n.server, n.cluster = nil, leases.ID{}
+		n.server = nil
+		n.cluster = leases.ID{}
 	}
 }
 

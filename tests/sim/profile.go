@@ -54,6 +54,7 @@ func mixed() Profile {
 		SlowBatch: 0.01, Lateness: 3,
 		LoseSurvey: 0.8,
 	}
+
 	p.Weights = [stepKinds]int{
 		Crash: 12, Wipe: 4, WipeAll: 1, Pause: 10, StallRaft: 8, StallDriver: 6,
 		CutNodes: 10, Partition: 8, Isolate: 8, CutArbiter: 14, CutArbiterAll: 3, DropResponses: 5,
@@ -68,9 +69,14 @@ func mixed() Profile {
 // leaders has frequent leader changes that some nodes miss.
 func leaders() Profile {
 	p := mixed()
-	p.Name, p.Steps, p.Names, p.Gap = "leaders", 120, 2, 1.0/8
+	p.Name = "leaders"
+	p.Steps = 120
+	p.Names = 2
+	p.Gap = 1.0 / 8
 	p.TTLs = []float64{0.5, 1, 2.5}
-	p.Misroute, p.SlowBatch, p.Lateness = 0.3, 0.15, 1.5
+	p.Misroute = 0.3
+	p.SlowBatch = 0.15
+	p.Lateness = 1.5
 	p.Weights = [stepKinds]int{
 		Crash: 4, Wipe: 2, Pause: 8, StallRaft: 20, StallDriver: 16, CutNodes: 10, Partition: 10, Isolate: 16,
 		CutArbiter: 6,
@@ -82,8 +88,13 @@ func leaders() Profile {
 // outages has frequent arbiter outages and delayed takeover writes.
 func outages() Profile {
 	p := mixed()
-	p.Name, p.Steps, p.Gap, p.Names = "outages", 120, 1.0/6, 2
-	p.Late, p.LoseResponse, p.Lateness = 0.15, 0.1, 4
+	p.Name = "outages"
+	p.Steps = 120
+	p.Gap = 1.0 / 6
+	p.Names = 2
+	p.Late = 0.15
+	p.LoseResponse = 0.1
+	p.Lateness = 4
 	p.LoseSurvey = 0.9
 	p.Weights = [stepKinds]int{
 		Crash: 10, Wipe: 4, Pause: 8, StallRaft: 6, StallDriver: 4, CutNodes: 10, Partition: 14, Isolate: 20,
@@ -96,16 +107,25 @@ func outages() Profile {
 // bootstraps injects faults during bootstrap.
 func bootstraps() Profile {
 	p := outages()
-	p.Name, p.Steps, p.Early, p.FaultTime = "bootstraps", 50, true, 2
+	p.Name = "bootstraps"
+	p.Steps = 50
+	p.Early = true
+	p.FaultTime = 2
 	return p
 }
 
 // partitions stays mostly in fallback mode: nodes reach the arbiter but not each other.
 func partitions() Profile {
 	p := mixed()
-	p.Name, p.Steps, p.Gap, p.Names = "partitions", 240, 1.0/6, 2
+	p.Name = "partitions"
+	p.Steps = 240
+	p.Gap = 1.0 / 6
+	p.Names = 2
 	p.TTLs = []float64{1, 2.5, 4}
-	p.Duplicate, p.Misroute, p.LateMessage, p.Lateness = 0.2, 0.5, 0.1, 8
+	p.Duplicate = 0.2
+	p.Misroute = 0.5
+	p.LateMessage = 0.1
+	p.Lateness = 8
 	p.LoseSurvey = 1 // every grace period runs its full length
 	p.Weights = [stepKinds]int{
 		Crash: 6, Pause: 8, StallDriver: 4, Isolate: 40, Partition: 20, CutArbiter: 6, DropResponses: 6, Slow: 8,
@@ -118,9 +138,14 @@ func partitions() Profile {
 // handovers has frequent handovers.
 func handovers() Profile {
 	p := mixed()
-	p.Name, p.Steps, p.Gap, p.Names = "handovers", 120, 1.0/5, 1
+	p.Name = "handovers"
+	p.Steps = 120
+	p.Gap = 1.0 / 5
+	p.Names = 1
 	p.TTLs = []float64{1.5, 2.5, 4}
-	p.SlowBatch, p.FaultTime, p.Misroute = 0.05, 2, 0.3
+	p.SlowBatch = 0.05
+	p.FaultTime = 2
+	p.Misroute = 0.3
 	p.Weights = [stepKinds]int{
 		Crash: 2, Pause: 12, StallRaft: 24, StallDriver: 4, Isolate: 4, CutArbiter: 16, DropResponses: 8, Slow: 8,
 		Acquire: 70, Release: 20, Transfer: 4, MoveLeader: 10, Handover: 20, Unpin: 20,
@@ -131,8 +156,13 @@ func handovers() Profile {
 // imports has frequent failbacks and epoch bumps, with delayed and duplicated ops.
 func imports() Profile {
 	p := mixed()
-	p.Name, p.Steps, p.Gap, p.Bump = "imports", 140, 1.0/8, 2
-	p.SlowBatch, p.Lateness, p.LoseResponse = 0.3, 1, 0.05
+	p.Name = "imports"
+	p.Steps = 140
+	p.Gap = 1.0 / 8
+	p.Bump = 2
+	p.SlowBatch = 0.3
+	p.Lateness = 1
+	p.LoseResponse = 0.05
 	p.Weights = [stepKinds]int{
 		Crash: 4, StallRaft: 10, Isolate: 10, CutArbiter: 20, CutArbiterAll: 4, DropResponses: 8, Throttle: 8, Slow: 8,
 		Acquire: 100, Release: 40, Handover: 6, Unpin: 12,
@@ -143,9 +173,17 @@ func imports() Profile {
 // slow has paused clients, and TTLs much longer than a queued grant's first deadline.
 func slow() Profile {
 	p := mixed()
-	p.Name, p.Steps, p.Gap, p.Names, p.FaultTime = "slow", 140, 1.0/6, 1, 1.5
-	p.Leases, p.TTLs = []time.Duration{8 * time.Second}, []float64{1, 2, 3}
-	p.Duplicate, p.Lose, p.LateMessage, p.Lateness = 0.1, 0.15, 0.1, 3
+	p.Name = "slow"
+	p.Steps = 140
+	p.Gap = 1.0 / 6
+	p.Names = 1
+	p.FaultTime = 1.5
+	p.Leases = []time.Duration{8 * time.Second}
+	p.TTLs = []float64{1, 2, 3}
+	p.Duplicate = 0.1
+	p.Lose = 0.15
+	p.LateMessage = 0.1
+	p.Lateness = 3
 	p.LoseSurvey = 0.95
 	p.Weights = [stepKinds]int{
 		Crash: 3, Isolate: 8, Partition: 4, CutArbiter: 10, DropResponses: 4, CutClient: 10, IsolateClient: 10,
@@ -158,7 +196,11 @@ func slow() Profile {
 // forced has forced takeovers after the loss of all takeover candidates.
 func forced() Profile {
 	p := mixed()
-	p.Name, p.Steps, p.Nodes, p.Spare, p.Members = "forced", 200, []int{4}, true, true
+	p.Name = "forced"
+	p.Steps = 200
+	p.Nodes = []int{4}
+	p.Spare = true
+	p.Members = true
 	p.Weights[Force] = 30
 	return p
 }
@@ -166,8 +208,16 @@ func forced() Profile {
 // sites often splits four nodes in half, so that surveys race with ops and voter changes.
 func sites() Profile {
 	p := mixed()
-	p.Name, p.Steps, p.Gap, p.FaultTime, p.Nodes, p.Bump = "sites", 220, 1.0/10, 1.5, []int{4}, 4
-	p.TTLs, p.SlowBatch, p.Misroute, p.LoseSurvey = []float64{1, 2.5, 4}, 0.05, 0.3, 0.1
+	p.Name = "sites"
+	p.Steps = 220
+	p.Gap = 1.0 / 10
+	p.FaultTime = 1.5
+	p.Nodes = []int{4}
+	p.Bump = 4
+	p.TTLs = []float64{1, 2.5, 4}
+	p.SlowBatch = 0.05
+	p.Misroute = 0.3
+	p.LoseSurvey = 0.1
 	p.Weights = [stepKinds]int{
 		Split: 8, Crash: 2, Wipe: 3, Pause: 2, StallRaft: 5, StallDriver: 3, CutArbiter: 8, DropResponses: 3, Slow: 5,
 		IsolateClient: 6,
@@ -180,9 +230,15 @@ func sites() Profile {
 // as on members with different settings.
 func domains() Profile {
 	p := mixed()
-	p.Name, p.Steps, p.Gap, p.Bump = "domains", 200, 1.0/4, 3*table.FirstBlock
-	p.TTLs, p.DomainTTLs = []float64{0.5, 1, 2}, []float64{1.5, 3, 3, 4}
-	p.Duplicate, p.Misroute, p.LoseSurvey = 0.15, 0.1, 0.5
+	p.Name = "domains"
+	p.Steps = 200
+	p.Gap = 1.0 / 4
+	p.Bump = 3 * table.FirstBlock
+	p.TTLs = []float64{0.5, 1, 2}
+	p.DomainTTLs = []float64{1.5, 3, 3, 4}
+	p.Duplicate = 0.15
+	p.Misroute = 0.1
+	p.LoseSurvey = 0.5
 	p.Weights = [stepKinds]int{
 		Crash: 6, Wipe: 1, Pause: 5, StallRaft: 2, Isolate: 6, Split: 2, CutArbiter: 4, DropResponses: 2, Slow: 2,
 		IsolateClient: 3, PauseClient: 3,
@@ -194,7 +250,8 @@ func domains() Profile {
 // randomized uses a different mix of faults for each seed.
 func randomized() Profile {
 	p := mixed()
-	p.Name, p.Randomize = "randomized", true
+	p.Name = "randomized"
+	p.Randomize = true
 	return p
 }
 
@@ -206,11 +263,13 @@ func (p *Profile) randomize(rng *rand.Rand) {
 			p.Weights[i] = int(float64(p.Weights[i]) * pick(rng, factors))
 		}
 	}
+
 	for _, chance := range []*float64{
 		&p.Lose, &p.Duplicate, &p.Misroute, &p.LateMessage, &p.Late, &p.LoseResponse, &p.SlowBatch,
 	} {
 		*chance *= pick(rng, factors)
 	}
+
 	p.Gap *= pick(rng, []float64{0.3, 1, 2})
 	p.FaultTime *= pick(rng, []float64{0.3, 1, 3})
 	p.Lateness *= pick(rng, []float64{0.3, 1, 3})

@@ -63,9 +63,11 @@ func (q *queue) push(at Time, seq uint64, e event) {
 		index = int32(len(q.events))
 		q.events = append(q.events, e)
 	}
+
 	t := heapItem{at, seq, index}
 	q.heap = append(q.heap, t)
-	h, i := q.heap, len(q.heap)-1
+	h := q.heap
+	i := len(q.heap) - 1
 	for i > 0 {
 		up := (i - 1) / 2
 		if !t.before(h[up]) {
@@ -74,12 +76,14 @@ func (q *queue) push(at Time, seq uint64, e event) {
 		h[i] = h[up]
 		i = up
 	}
+
 	h[i] = t
 }
 
 func (q *queue) pop() (heapItem, event) {
 	h := q.heap
-	first, n := h[0], len(h)-1
+	first := h[0]
+	n := len(h) - 1
 	last := h[n]
 	h = h[:n]
 	q.heap = h
@@ -101,6 +105,7 @@ func (q *queue) pop() (heapItem, event) {
 	if n > 0 {
 		h[i] = last
 	}
+
 	e := q.events[first.event]
 	q.events[first.event].do = nil
 	q.free = append(q.free, first.event)

@@ -92,7 +92,10 @@ func (v *server) randomTimeout() time.Duration {
 // restart clears the volatile state.
 func (v *server) restart() {
 	v.commit, v.applied, v.table = 0, 0, table.New(v.s.rules)
-	v.isLeader, v.leader, v.lastContact, v.proposals = false, -1, v.s.now, nil
+	v.isLeader = false
+	v.leader = -1
+	v.lastContact = v.s.now
+	v.proposals = nil
 }
 
 func (v *server) last() entry { return v.entryAt(len(v.log)) }
@@ -117,7 +120,8 @@ func (v *server) reaches(w *server) bool { return w.running() && v.s.linked(v.n,
 
 // majority reports whether count returns true for a majority of the voters.
 func (v *server) majority(count func(*server) bool) bool {
-	voters, yes := v.last().config.voters, 0
+	voters := v.last().config.voters
+	yes := 0
 	for _, w := range voters {
 		if count(w) {
 			yes++
@@ -140,7 +144,8 @@ func (v *server) tick() {
 		}
 	case v.voter() && s.now-v.lastContact > v.electionTimeout:
 		v.electionTimeout = v.randomTimeout()
-		v.lastContact, v.leader = s.now, -1
+		v.lastContact = s.now
+		v.leader = -1
 		v.campaign(false)
 	}
 }
@@ -171,6 +176,7 @@ func (v *server) replicate() {
 	for len(v.match) < len(v.g.servers) {
 		v.match, v.contact = append(v.match, 0), append(v.contact, v.s.now)
 	}
+
 	for _, w := range v.last().config.members {
 		if w == v || !v.reaches(w) {
 			continue
@@ -187,13 +193,15 @@ func (v *server) replicate() {
 			v.match[w.id], v.contact[w.id] = len(v.log), v.s.now
 		}
 	}
+
 	v.advance()
 }
 
 // follow handles AppendEntries from leader v.
 func (w *server) follow(v *server) {
 	w.observeTerm(v.term)
-	w.leader, w.lastContact = v.id, w.s.now
+	w.leader = v.id
+	w.lastContact = w.s.now
 	w.log = v.log[:len(v.log):len(v.log)]
 	w.commit = max(w.commit, min(v.commit, len(w.log)))
 }

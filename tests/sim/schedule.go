@@ -77,8 +77,10 @@ type Step struct {
 //
 //gocyclo:ignore
 func (s Step) String() string {
-	a, b := nodeNames[s.A], nodeNames[s.B]
-	c, x := fmt.Sprintf("c%d", s.C), leaseNames[s.X]
+	a := nodeNames[s.A]
+	b := nodeNames[s.B]
+	c := fmt.Sprintf("c%d", s.C)
+	x := leaseNames[s.X]
 	duration := " for " + seconds(s.For)
 	var desc string
 	switch s.Kind {
@@ -161,11 +163,13 @@ func (s *Sim) generate(seed uint64) []Step {
 	for _, w := range p.Weights {
 		total += w
 	}
+
 	steps := make([]Step, p.Steps)
 	t := 2 * s.lease // leave time for bootstrap
 	if p.Early {
 		t = 0
 	}
+
 	for i := range steps {
 		t += time.Duration(rng.ExpFloat64() * p.Gap * float64(s.lease))
 		step := Step{
@@ -173,7 +177,8 @@ func (s *Sim) generate(seed uint64) []Step {
 			X: rng.IntN(probe),
 		}
 		for w := rng.IntN(total); ; step.Kind++ {
-			if w -= p.Weights[step.Kind]; w < 0 {
+			w -= p.Weights[step.Kind]
+			if w < 0 {
 				break
 			}
 		}

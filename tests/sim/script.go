@@ -19,7 +19,8 @@ type stage struct {
 
 // script runs the stages in order.
 func (s *Sim) script(stages ...stage) {
-	i, since := 0, s.now
+	i := 0
+	since := s.now
 	var poll func()
 	poll = func() {
 		for i < len(stages) {
@@ -33,7 +34,8 @@ func (s *Sim) script(stages ...stage) {
 			if t.do != nil {
 				t.do()
 			}
-			i, since = i+1, s.now
+			i = i + 1
+			since = s.now
 		}
 		if i == len(stages) || s.healed {
 			return
@@ -45,6 +47,7 @@ func (s *Sim) script(stages ...stage) {
 		}
 		s.after(time.Millisecond, nil, driver, poll)
 	}
+
 	poll()
 }
 

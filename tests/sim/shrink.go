@@ -14,6 +14,7 @@ func Shrink(cfg Config, runs int) Result {
 	if best.Violation == nil {
 		return best
 	}
+
 	try := func(steps []Step) bool {
 		runs--
 		cfg.Steps = steps
@@ -27,6 +28,7 @@ func Shrink(cfg Config, runs int) Result {
 	if v := best.Violation; v.Invariant != "live" {
 		try(slices.DeleteFunc(slices.Clone(best.Steps), func(s Step) bool { return s.At > v.At }))
 	}
+
 	for size := len(best.Steps) / 2; size > 0 && runs > 0; {
 		dropped := false
 		for from := 0; from < len(best.Steps) && runs > 0; {
@@ -47,13 +49,15 @@ func Shrink(cfg Config, runs int) Result {
 
 // Report formats a violation with its schedule and the end of its trace.
 func Report(cfg Config, r Result) string {
-	cfg.Steps, cfg.Tracing = r.Steps, true
+	cfg.Steps = r.Steps
+	cfg.Tracing = true
 	traced := Run(cfg)
 	var b strings.Builder
 	fmt.Fprintf(&b, "seed %d of profile %s: %v\nSchedule:\n", cfg.Seed, cfg.Profile.Name, r.Violation)
 	for _, s := range r.Steps {
 		fmt.Fprintln(&b, s)
 	}
+
 	const maxLines = 100
 	lines := traced.Trace[max(len(traced.Trace)-maxLines, 0):]
 	fmt.Fprintf(&b, "Trace (last %d of %d lines):\n", len(lines), len(traced.Trace))

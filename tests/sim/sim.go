@@ -105,6 +105,7 @@ func Run(cfg Config) Result {
 	if steps == nil {
 		steps = s.generate(cfg.Seed)
 	}
+
 	end := cfg.Length
 	for _, step := range steps {
 		end = max(end, step.At)
@@ -113,6 +114,7 @@ func Run(cfg Config) Result {
 	if cfg.Script != nil {
 		cfg.Script(s)
 	}
+
 	s.play(end + s.lease)
 	if s.violation == nil {
 		s.heal()
@@ -143,6 +145,7 @@ func newSim(cfg Config) *Sim {
 	if p.Randomize {
 		p.randomize(rng)
 	}
+
 	s.lease = pick(rng, p.Leases)
 	s.heartbeat = s.lease / 10
 	s.rebootstrapAfter = 2 * s.lease
@@ -150,16 +153,19 @@ func newSim(cfg Config) *Sim {
 	if rng.IntN(3) == 0 {
 		s.leaderLease = time.Hour // leaders do not notice the loss of their quorum
 	}
+
 	p.LateBy = time.Duration(p.Lateness * float64(s.lease))
 	s.params = authority.Params{
 		LeaseMs: s.lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
 		Shards:     leases.Shards{Count: 2, Bytes: leases.MinShardBytes},
 		MinGraceMs: (s.lease * 3 / 2).Milliseconds(),
 	}
+
 	s.arbiter = store{s: s, regs: make([]arbiter.Register, s.heartbeatKey(len(nodeNames)))}
 	for key := range 1 + s.params.Shards.Count {
 		s.arbiter.regs[key] = arbiter.Register{Version: 1, Nonce: arbiter.Nonce{1}}
 	}
+
 	s.arbiter.regs[rootKey].Data = authority.Root{Cluster: leases.ID{1}, Params: s.params}.Encode()
 	within := pick(rng, []time.Duration{10 * time.Millisecond, s.lease / 4})
 	for i := range pick(rng, p.Nodes) {
@@ -172,6 +178,7 @@ func newSim(cfg Config) *Sim {
 			s.after(at, nil, driver, n.start)
 		}
 	}
+
 	for i := range maxClients {
 		c := &client{
 			s: s, id: i, name: fmt.Sprintf("c%d", i), rng: rand.New(rand.NewPCG(cfg.Seed, uint64(200+i))),
@@ -221,25 +228,43 @@ func (s *Sim) heal() {
 	if s.tracing {
 		s.trace("all faults end")
 	}
+
 	s.cut, s.clientCut, s.responsesCut = [len(nodeNames)][len(nodeNames)]Time{}, [maxClients][len(nodeNames)]Time{},
 		[len(nodeNames)][maxClients]Time{}
 	s.leaderLease = 4 * s.heartbeat
-	s.arbiter.delayWrite, s.arbiter.delayRead, s.arbiter.rootHiddenFrom, s.delayPromise = nil, nil, 0, nil
-	s.delayLogRead, s.delayResult = nil, nil
+	s.arbiter.delayWrite = nil
+	s.arbiter.delayRead = nil
+	s.arbiter.rootHiddenFrom = 0
+	s.delayPromise = nil
+	s.delayLogRead = nil
+	s.delayResult = nil
 	p := &s.p
-	p.Lose, p.LoseResponse, p.Late, p.Duplicate, p.Misroute, p.LateMessage, p.SlowBatch = 0, 0, 0, 0, 0, 0, 0
+	p.Lose = 0
+	p.LoseResponse = 0
+	p.Late = 0
+	p.Duplicate = 0
+	p.Misroute = 0
+	p.LateMessage = 0
+	p.SlowBatch = 0
 	for _, c := range s.clients {
 		c.pinned = false
 		s.resume(&c.process)
 	}
+
 	for _, n := range s.nodes {
 		s.resume(&n.process)
-		n.arbiterCut, n.responsesCut, n.throttled, n.readOnly, n.writesLost, n.slow = 0, 0, 0, 0, 0, 0
+		n.arbiterCut = 0
+		n.responsesCut = 0
+		n.throttled = 0
+		n.readOnly = 0
+		n.writesLost = 0
+		n.slow = 0
 		if !n.up {
 			n.start()
 		}
 		n.scheduleDrive()
 	}
+
 	s.probe()
 }
 
@@ -249,11 +274,14 @@ func (s *Sim) probe() {
 	for _, n := range s.nodes {
 		n.machine.Unpin() // a handover may have just finished
 	}
+
 	c := s.clients[maxClients-1]
-	a, delegating := c.attempts[probe], s.p.DomainTTLs != nil
+	a := c.attempts[probe]
+	delegating := s.p.DomainTTLs != nil
 	if sub := c.attempts[delegated]; delegating && (sub == nil || sub.holder.Err() != nil) {
 		c.begin(delegated, time.Second, true)
 	}
+
 	switch {
 	case a != nil && !a.ended && a.valid():
 		if s.root.Mode == authority.Raft && a.holder.Token().Epoch() >= s.root.RaftEpoch && s.healthy() &&
@@ -265,6 +293,7 @@ func (s *Sim) probe() {
 	case a == nil || a.ended || a.holder.Err() != nil:
 		c.begin(probe, s.lease, false)
 	}
+
 	s.after(s.lease/4, nil, driver, s.probe)
 }
 

@@ -22,12 +22,14 @@ func (n *node) survey(a authority.Survey) {
 		if s.tracing {
 			s.trace("%s surveys %s: %d leases at %+v", n.name, server, len(r.Leases), r.Last)
 		}
-		if tally.Add(server, r); tally.Done() {
+		tally.Add(server, r)
+		if tally.Done() {
 			s.counts.Surveys++
 			s.counts.Surveyed += len(tally.Latest().Leases)
 			n.installAll(a, a.Epoch, a.RaftEpoch, tally.Latest().Leases)
 		}
 	}
+
 	var ask func()
 	ask = func() {
 		for _, m := range s.nodes {
@@ -39,12 +41,14 @@ func (n *node) survey(a authority.Survey) {
 			}
 		})
 	}
+
 	ask()
 }
 
 // requestLog sends a survey request to m, which may be n itself.
 func (n *node) requestLog(m *node, receive func(string, survey.Response)) {
-	s, generation := n.s, n.generation
+	s := n.s
+	generation := n.generation
 	s.after(n.latency(), &m.process, driver, func() {
 		v := m.server
 		if !m.up || v == nil || !s.linked(n, m) || m.chance(s.p.LoseSurvey) {
@@ -94,13 +98,15 @@ func (l *changingLog) Base() (t *table.Table, last survey.Position, err error) {
 }
 
 func (l *changingLog) Entry(index uint64) (uint64, []table.Op, error) {
-	i, log := int(index), l.before
+	i := int(index)
+	log := l.before
 	if i == len(log) {
 		log = l.v.log
 	}
 	if i <= l.snapshot || i > len(log) {
 		return 0, nil, errors.New("no such entry")
 	}
+
 	e := log[i-1]
 	if e.term != l.before[i-1].term {
 		l.deletions++

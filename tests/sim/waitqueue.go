@@ -39,7 +39,9 @@ func (q *waitQueue) remove(attempt leases.ID) *pendingAcquire {
 }
 
 func (le *lessor) acquire(r *request) {
-	n, q, l := le.n, &le.queues[r.name], le.find(r.name)
+	n := le.n
+	q := &le.queues[r.name]
+	l := le.find(r.name)
 	c := &pendingAcquire{request: r}
 	switch {
 	case slices.Contains(le.withdrawn, r.attempt):

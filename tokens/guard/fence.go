@@ -42,6 +42,7 @@ func From(ctx context.Context, scope string) (Fence, error) {
 		}
 		return f, nil
 	}
+
 	slices.Sort(others)
 	return Fence{}, &NoTokenError{Scope: scope, Others: others}
 }
@@ -55,7 +56,8 @@ const (
 // FromEnv returns the fence that `coordd run` passed in COORDD_LEASE and COORDD_FENCING_TOKEN. It
 // returns a *NoTokenError if they are missing or malformed.
 func FromEnv() (Fence, error) {
-	scope, text := os.Getenv(envScope), os.Getenv(envToken)
+	scope := os.Getenv(envScope)
+	text := os.Getenv(envToken)
 	if scope == "" || text == "" {
 		return Fence{}, &NoTokenError{
 			Scope: scope, Cause: envScope + " or " + envToken + " is not set; start this program with coordd run",

@@ -49,11 +49,13 @@ func (p *Policy) Authenticate(
 	case p == nil:
 		return nil, unauthenticated("this member accepts no tokens; start it with a --policy that lists the issuer")
 	}
+
 	v := p.current.Load()
 	claims, issuer, err := v.verify(ctx, strings.TrimSpace(token))
 	if err != nil {
 		return nil, err
 	}
+
 	c := &Caller{Subject: claims.subject, grants: v.grants(claims.subject), policy: p, version: v, issuer: issuer}
 	c.token.Store(&claims)
 	return c, nil
@@ -104,6 +106,7 @@ func (c *Caller) Within(verb Verb, prefix string) (parts []leases.Pattern) {
 	if c == nil {
 		return []leases.Pattern{whole}
 	}
+
 	for _, p := range c.grants.names[verb] {
 		if p.Covers(whole) {
 			return []leases.Pattern{whole}

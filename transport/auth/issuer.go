@@ -92,6 +92,7 @@ func newIssuer(c issuerConfig, dir string) (*issuer, error) {
 	if !isHTTPS(c.URL) {
 		return nil, leases.Invalidf("url", c.URL, "the https URL in the iss claim of its tokens")
 	}
+
 	c.Audience = cmp.Or(c.Audience, "coordd")
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	if file := c.CA; file != "" {
@@ -102,10 +103,12 @@ func newIssuer(c issuerConfig, dir string) (*issuer, error) {
 		if err != nil {
 			return nil, fmt.Errorf("ca: %w", err)
 		}
-		if c.CA, config.RootCAs = string(data), x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(data) {
+		c.CA, config.RootCAs = string(data), x509.NewCertPool()
+		if !config.RootCAs.AppendCertsFromPEM(data) {
 			return nil, &leases.InvalidError{Field: "ca", Value: file, Want: "a file with PEM certificates"}
 		}
 	}
+
 	i := &issuer{issuerConfig: c, wake: make(chan struct{}, 1), client: &http.Client{
 		Transport: &http.Transport{
 			Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, DisableKeepAlives: true,
@@ -114,6 +117,7 @@ func newIssuer(c issuerConfig, dir string) (*issuer, error) {
 		},
 		CheckRedirect: checkRedirect,
 	}}
+
 	i.state.Store(&keyState{next: make(chan struct{})})
 	return i, nil
 }
@@ -149,7 +153,8 @@ func (i *issuer) refreshKeys(ctx context.Context, log *slog.Logger) {
 		case <-i.wake: // this fetch serves the request
 		default:
 		}
-		began, earliest := time.Now(), time.After(minInterval)
+		began := time.Now()
+		earliest := time.After(minInterval)
 		keys, err := i.fetch(ctx)
 		if ctx.Err() != nil {
 			return
@@ -188,16 +193,19 @@ func (i *issuer) fetch(ctx context.Context) (*keySet, error) {
 	if err != nil {
 		return nil, errors.New(wire.Truncate(err.Error(), wire.MaxDetail)) // it may quote a whole page
 	}
+
 	var discovery struct {
 		Keys string `json:"jwks_uri"`
 	}
 	if provider.Claims(&discovery) != nil || !isHTTPS(discovery.Keys) {
 		return nil, errors.New("its discovery document has no https jwks_uri")
 	}
+
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, discovery.Keys, nil)
 	if err != nil {
 		return nil, err
 	}
+
 	resp, err := i.client.Do(req)
 	if err != nil {
 		return nil, err
@@ -208,7 +216,9 @@ func (i *issuer) fetch(ctx context.Context) (*keySet, error) {
 		resp.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("%s responded with %s and no key set", discovery.Keys, resp.Status)
 	}
-	keys, static := &keySet{}, &oidc.StaticKeySet{}
+
+	keys := &keySet{}
+	static := &oidc.StaticKeySet{}
 	for _, raw := range set.Keys {
 		var key jose.JSONWebKey
 		// RFC 7517, section 5: skip other types
@@ -219,10 +229,12 @@ func (i *issuer) fetch(ctx context.Context) (*keySet, error) {
 	if len(keys.ids) == 0 {
 		return nil, fmt.Errorf("%s lists no signing keys", discovery.Keys)
 	}
+
 	config := &oidc.Config{SkipClientIDCheck: true, SkipExpiryCheck: true} // verify checks both, with clearer errors
 	for _, a := range algorithms {
 		config.SupportedSigningAlgs = append(config.SupportedSigningAlgs, string(a))
 	}
+
 	keys.verifier = oidc.NewVerifier(i.URL, static, config)
 	return keys, nil
 }
@@ -230,7 +242,8 @@ func (i *issuer) fetch(ctx context.Context) (*keySet, error) {
 // keysFor returns the keys to verify a token with. If the key ID is new, it waits briefly for a fetch.
 // Only one that began after the request shows that the issuer has no such key.
 func (i *issuer) keysFor(ctx context.Context, id string) (*keySet, error) {
-	asked, timeout := time.Now(), time.After(keyWait)
+	asked := time.Now()
+	timeout := time.After(keyWait)
 	for waiting := true; waiting; {
 		s := i.state.Load()
 		fresh := s.began.After(asked)
@@ -267,6 +280,7 @@ func (v *version) verify(ctx context.Context, raw string) (claims, *issuer, erro
 			"the token exceeds the limit of %d KiB; have its issuer omit large claims, such as groups",
 			wire.MaxToken>>10)
 	}
+
 	hash := hashToken(raw)
 	for _, i := range v.issuers {
 		if keys := i.state.Load().keys; keys != nil {
@@ -275,19 +289,23 @@ func (v *version) verify(ctx context.Context, raw string) (claims, *issuer, erro
 			}
 		}
 	}
+
 	var unverified jwt.Claims
 	token, err := jwt.ParseSigned(raw, algorithms)
 	if err != nil || token.UnsafeClaimsWithoutVerification(&unverified) != nil {
 		return claims{}, nil, unauthenticated("the token is not a JWT signed with a public-key algorithm")
 	}
+
 	i := v.issuers[unverified.Issuer]
 	if i == nil {
 		return claims{}, nil, unauthenticated("the token's issuer %.200q is not in the policy", unverified.Issuer)
 	}
+
 	keys, err := i.keysFor(ctx, token.Headers[0].KeyID)
 	if err != nil {
 		return claims{}, nil, err
 	}
+
 	id, err := keys.verifier.Verify(ctx, raw)
 	switch {
 	case err != nil:
@@ -300,6 +318,7 @@ func (v *version) verify(ctx context.Context, raw string) (claims, *issuer, erro
 	case time.Until(unverified.NotBefore.Time()) > 5*time.Minute: // go-oidc's allowance for clock skew
 		return claims{}, nil, unauthenticated("the token is not valid yet; check the clocks")
 	}
+
 	c := claims{i.Name + ":" + id.Subject, id.Expiry}
 	keys.verified.put(hash, c)
 	return c, i, c.checkExpiry()

@@ -133,16 +133,21 @@ func (p *Policy) Reload(own ...*x509.Certificate) error {
 	if err == nil && slices.ContainsFunc(own, func(c *x509.Certificate) bool { return next.revoked.check(c) != nil }) {
 		err = errors.New("it revokes this member's own certificate: replace the certificate first")
 	}
-	if p.reloadFailed.Store(err != nil); err != nil {
+
+	p.reloadFailed.Store(err != nil)
+	if err != nil {
 		return fmt.Errorf("policy %s: %w", p.file, err)
 	}
+
 	issuers := map[string][2]string{} // without the CAs, which may differ by site
 	for url, i := range next.issuers {
 		issuers[url] = [2]string{i.Name, i.Audience}
 	}
+
 	rules, _ := json.Marshal([]any{next.rules, issuers}) // they hold only strings and numbers
 	next.revokedDigest, next.rulesDigest = next.revoked.digest(), digest(rules)
-	if p.current.Store(next); old != nil {
+	p.current.Store(next)
+	if old != nil {
 		close(old.replaced)
 	}
 	return nil
@@ -229,10 +234,12 @@ func parseVersion(data []byte, dir string, old *version) (_ *version, err error)
 	if decoder.Decode(new(any)) != io.EOF {
 		return nil, errors.New("more than one YAML document: remove the --- separator")
 	}
+
 	v := &version{rules: f.Rules, issuers: map[string]*issuer{}, replaced: make(chan struct{})}
 	if v.revoked, err = newRevocations(f.Revoked); err != nil {
 		return nil, err
 	}
+
 	kinds := []string{certKind}
 	for n, c := range f.Issuers {
 		i, err := newIssuer(c, dir)
@@ -249,6 +256,7 @@ func parseVersion(data []byte, dir string, old *version) (_ *version, err error)
 	if len(f.Rules) == 0 {
 		return nil, errors.New("no rules, so every client would be denied: add a rule")
 	}
+
 	for n, r := range f.Rules {
 		shared := slices.ContainsFunc(f.Rules[:n], rule.writes) || slices.ContainsFunc(f.Rules[n+1:], rule.writes)
 		if err := cmp.Or(r.validate(kinds), f.Rules[n].setQuota(shared)); err != nil {
@@ -280,17 +288,20 @@ func (r rule) validate(kinds []string) error {
 	if len(r.Subjects) == 0 || len(r.Names) == 0 || len(r.Verbs) == 0 {
 		return errors.New(`subjects, names and verbs are required; use names: ["*"] for all names`)
 	}
+
 	for _, s := range r.Subjects {
 		if m := validSubject.FindStringSubmatch(s); m == nil || !slices.Contains(kinds, m[1]) {
 			return leases.Invalidf("subject", s, "%s:NAME, with an optional * at the end",
 				strings.Join(kinds, ":NAME or "))
 		}
 	}
+
 	for _, p := range r.Names {
 		if err := validatePattern(p); err != nil {
 			return err
 		}
 	}
+
 	for _, verb := range r.Verbs {
 		if memberGrants.names[verb] == nil {
 			return &leases.InvalidError{Field: "verb", Value: string(verb), Want: "read, acquire, publish or admin"}
@@ -305,12 +316,16 @@ func (r rule) writes() bool {
 
 // setQuota validates the rule's limits and applies the defaults. shared says that another rule may acquire or publish.
 func (r *rule) setQuota(shared bool) error {
-	percent, ttl, names := defaultMaxPercent, defaultMaxTTL, disjoint(r.Names)
+	percent := defaultMaxPercent
+	ttl := defaultMaxTTL
+	names := disjoint(r.Names)
 	if slices.Contains(names, "*") {
-		percent, ttl = 100, leases.MaxTTL
+		percent = 100
+		ttl = leases.MaxTTL
 	} else if !shared && r.writes() {
 		percent = 100
 	}
+
 	percent, ttl = *cmp.Or(r.MaxPercent, &percent), *cmp.Or(r.MaxTTL, &ttl)
 	switch {
 	case r.MaxTTL != nil && !slices.Contains(r.Verbs, Acquire):
@@ -320,12 +335,15 @@ func (r *rule) setQuota(shared bool) error {
 	case ttl < leases.MinTTL || ttl > leases.MaxTTL:
 		return leases.Invalidf("max-ttl", ttl.String(), "%v to %v", leases.MinTTL, leases.MaxTTL)
 	}
+
 	quota := func(percent int) *leases.Quota {
 		q := admission.NewQuota(percent)
 		q.Rule, q.ID, q.Names, q.MaxTTL = fmt.Sprint(names), fmt.Sprint(r.Subjects, names), names, ttl
 		return q
 	}
-	if r.quota = quota(percent); r.MaxPercent == nil && percent == 100 {
+
+	r.quota = quota(percent)
+	if r.MaxPercent == nil && percent == 100 {
 		r.readerQuota = quota(defaultMaxPercent)
 	}
 	return nil
@@ -401,13 +419,15 @@ func (v *version) grants(subject string) grants {
 	if g, ok := v.merged.get(subject); ok {
 		return g
 	}
+
 	g := grants{names: verbNames{}, quotas: map[Verb][]*leases.Quota{}}
 	var reader *leases.Quota
 	for _, r := range v.rules {
 		if !r.matches(subject) {
 			continue
 		}
-		if reader = cmp.Or(reader, r.readerQuota); g.own == nil && r.quota.Partial() {
+		reader = cmp.Or(reader, r.readerQuota)
+		if g.own == nil && r.quota.Partial() {
 			g.own = r.quota
 		}
 		for _, verb := range r.Verbs {
@@ -426,9 +446,11 @@ func (v *version) grants(subject string) grants {
 	} else if g.own == nil && len(g.names) == 1 && g.names[Read] != nil {
 		g.own = reader
 	}
+
 	for verb, patterns := range g.names {
 		g.names[verb] = disjoint(patterns)
 	}
+
 	v.merged.put(subject, g)
 	return g
 }

@@ -19,7 +19,8 @@ type revocations map[string]bool
 func newRevocations(entries []string) (revocations, error) {
 	r := revocations{}
 	for _, e := range entries {
-		if r[e] = true; !validRevoked.MatchString(e) {
+		r[e] = true
+		if !validRevoked.MatchString(e) {
 			return nil, leases.Invalidf("revoked entry", e,
 				"member:NAME, cert:NAME, or key: and 64 lowercase hexadecimal digits")
 		}
@@ -37,7 +38,8 @@ func (r revocations) check(cert *x509.Certificate) error {
 	if len(r) == 0 || cert == nil {
 		return nil
 	}
-	name, key := cert.Subject.CommonName, KeyEntry(cert)
+	name := cert.Subject.CommonName
+	key := KeyEntry(cert)
 	if r[certKind+":"+name] || r[memberKind+":"+name] || r[key] {
 		return fmt.Errorf("the certificate of %q is revoked", cert.Subject)
 	}

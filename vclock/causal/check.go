@@ -35,9 +35,11 @@ func (e *Endpoint) checkDigest(d digest) error {
 	case e.peers[d.sender] == nil && len(e.peers) >= MaxActors:
 		return fmt.Errorf("%w: group already has %d active peers", ErrFull, len(e.peers))
 	}
+
 	total := uint64(0)
 	for seen := range d.seen.All() {
-		if total += seen.Counter - d.floor.Get(seen.Actor); total > MaxKeep {
+		total += seen.Counter - d.floor.Get(seen.Actor)
+		if total > MaxKeep {
 			return fmt.Errorf("%w: digest from %v reports more than %d retained messages",
 				ErrInconsistent, d.sender, MaxKeep)
 		}

@@ -50,6 +50,7 @@ func (c Config) withDefaults() (Config, error) {
 		return Config{}, fmt.Errorf("%w: Seen must have at most %d actors and must not include Actor",
 			ErrInvalid, MaxActors)
 	}
+
 	for _, f := range []struct {
 		name                string
 		value               *int

@@ -15,15 +15,18 @@ func (s spans) with(n span) spans {
 	if n.from > n.to {
 		return s
 	}
+
 	i := slices.IndexFunc(s, func(o span) bool { return o.to+1 >= n.from })
 	if i < 0 {
 		s = append(s, n)
 		return s[max(0, len(s)-maxSpans):]
 	}
+
 	end := i
 	for ; end < len(s) && s[end].from <= n.to+1; end++ {
 		n.from, n.to = min(n.from, s[end].from), max(n.to, s[end].to)
 	}
+
 	s = slices.Replace(s, i, end, n)
 	return s[max(0, len(s)-maxSpans):]
 }

@@ -36,6 +36,7 @@ func New(c Config) (*Endpoint, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	e := &Endpoint{
 		actor:   c.Actor,
 		timeout: uint64(c.TimeoutRounds),
@@ -46,6 +47,7 @@ func New(c Config) (*Endpoint, error) {
 		held:    holdBack{limit: c.HoldBack},
 		peers:   peers{},
 	}
+
 	e.kept.unconfirmed = func(m Message) bool { return !e.confirmed.has(m.Dot.Counter) }
 	return e, nil
 }
@@ -65,6 +67,7 @@ func (e *Endpoint) Publish(payload []byte) (Message, []byte, error) {
 		return Message{}, nil, fmt.Errorf("%w: payload of %d bytes exceeds the limit of %d",
 			ErrInvalid, len(payload), MaxPayload)
 	}
+
 	d := vclock.Dot{Actor: e.actor, Counter: e.seen.Get(e.actor) + 1}
 	if d.Counter > vclock.MaxCounter {
 		return Message{}, nil, fmt.Errorf("%w: actor has published %d messages; create a new endpoint",
@@ -73,6 +76,7 @@ func (e *Endpoint) Publish(payload []byte) (Message, []byte, error) {
 	if err := e.checkActorLimit(d.Actor); err != nil {
 		return Message{}, nil, err
 	}
+
 	m := Message{d, e.seen, bytes.Clone(payload)}
 	e.record(m)
 	return m, appendMessages(nil, vclock.Clock{}, m), nil
@@ -105,11 +109,13 @@ func (e *Endpoint) Receive(b []byte) ([]Delivery, []Response, error) {
 	if err := e.checkClock(f.floor); err != nil {
 		return nil, nil, fmt.Errorf("floor: %w", err)
 	}
+
 	for _, m := range f.messages {
 		if err := e.check(m); err != nil {
 			return nil, nil, err
 		}
 	}
+
 	out := e.skip(f.floor)
 	for _, m := range f.messages {
 		out = e.handleMessage(out, m)
@@ -141,15 +147,18 @@ func (e *Endpoint) handleDigest(d digest) (responses []Response, err error) {
 	if err := e.checkDigest(d); err != nil {
 		return nil, err
 	}
+
 	e.peers.update(d, e.round)
 	e.confirmed = e.confirmed.with(span{d.missed.Get(e.actor) + 1, d.seen.Get(e.actor)})
 	if d.target != e.actor {
 		return nil, nil
 	}
+
 	var floor vclock.Clock
 	if d.skip {
 		floor = e.kept.floor
 	}
+
 	for _, b := range batches(floor, e.kept.after(d.seen.Merge(floor), maxResponseBytes)) {
 		responses = append(responses, Response{d.sender, b})
 	}

@@ -55,7 +55,8 @@ func readDigest(b []byte) (d digest, err error) {
 	r := binenc.NewReader(b, vclock.ErrMalformed)
 	copy(d.sender[:], r.Fixed("sender", len(d.sender)))
 	copy(d.target[:], r.Fixed("target", len(d.target)))
-	if d.skip = r.Bool("skip flag"); d.skip && d.target.IsZero() {
+	d.skip = r.Bool("skip flag")
+	if d.skip && d.target.IsZero() {
 		r.Failf("skip request has no target")
 	}
 	d.seen, d.floor, d.missed = readClock(&r), readClock(&r), readClock(&r)
@@ -84,8 +85,10 @@ func batches(floor vclock.Clock, messages []Message) (frames [][]byte) {
 	if len(messages) == 0 && floor.Len() > 0 {
 		return [][]byte{appendMessages(nil, floor)}
 	}
+
 	for len(messages) > 0 {
-		n, total := 1, size(messages[0])
+		n := 1
+		total := size(messages[0])
 		for n < len(messages) && total+size(messages[n]) <= batchBytes {
 			total += size(messages[n])
 			n++
@@ -103,6 +106,7 @@ func readMessages(b []byte) (floor vclock.Clock, messages []Message, err error) 
 	if n == 0 && floor.Len() == 0 {
 		r.Failf("no messages and no floor")
 	}
+
 	messages = make([]Message, n)
 	for i := range messages {
 		m := &messages[i]
@@ -128,6 +132,7 @@ func readFrame(b []byte) (f frame, err error) {
 	if err != nil {
 		return frame{}, fmt.Errorf("frame: %w", err)
 	}
+
 	f.kind = b[1]
 	return f, nil
 }

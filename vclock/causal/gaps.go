@@ -25,6 +25,7 @@ func (e *Endpoint) updateWaiting() {
 		}
 		waiting[next] = since
 	}
+
 	e.waiting = waiting
 }
 
@@ -35,6 +36,7 @@ func (e *Endpoint) chooseTarget() (target vclock.Actor, skip bool) {
 	if longest == 0 { // messages noticed in this round are probably in flight
 		return vclock.Actor{}, false
 	}
+
 	candidates := e.peers.filter(func(p *peer) bool { return e.shouldSkip(p.floor) })
 	if len(candidates) > 0 {
 		slices.SortStableFunc(candidates, func(a, b vclock.Actor) int {
@@ -42,6 +44,7 @@ func (e *Endpoint) chooseTarget() (target vclock.Actor, skip bool) {
 		})
 		return candidates[(longest-e.timeout)/skipAttempts%uint64(len(candidates))], true
 	}
+
 	candidates = e.peers.filter(func(p *peer) bool { return p.retainsNext(e.seen) })
 	if len(candidates) == 0 {
 		return vclock.Actor{}, false
@@ -76,7 +79,8 @@ func (e *Endpoint) longestWait() (longest uint64) {
 // depend on a lost message. The delay is capped, because a fast-moving floor always has recent
 // gaps.
 func (e *Endpoint) shouldSkip(floor vclock.Clock) bool {
-	longest, arriving := uint64(0), false // longest counts only messages that no peer retains
+	longest := uint64(0)
+	arriving := false // longest counts only messages that no peer retains
 	for to := range floor.All() {
 		next := vclock.Dot{Actor: to.Actor, Counter: e.seen.Get(to.Actor) + 1}
 		if next.Counter > to.Counter {
@@ -107,6 +111,7 @@ func (e *Endpoint) skip(floor vclock.Clock) []Delivery {
 	if !e.rules.On(rules.CausalSkipClosed) {
 		floor = e.withoutCauses(floor)
 	}
+
 	var missed []Range
 	for to := range floor.All() {
 		if from := e.seen.Get(to.Actor) + 1; from <= to.Counter {
@@ -114,6 +119,7 @@ func (e *Endpoint) skip(floor vclock.Clock) []Delivery {
 			e.missed = e.missed.With(to.Actor, to.Counter)
 		}
 	}
+
 	e.seen = e.seen.Merge(floor)
 	e.kept.raise(floor)
 	return e.release([]Delivery{{Missed: missed}})

@@ -32,6 +32,7 @@ func (h *holdBack) add(m Message) {
 		}
 		h.held = slices.Delete(h.held, oldest, oldest+1)
 	}
+
 	h.arrivals++
 	i, _ := h.find(m.Dot)
 	h.held = slices.Insert(h.held, i, heldMessage{m, h.arrivals})

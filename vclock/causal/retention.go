@@ -85,7 +85,8 @@ func (r *retention) after(seen vclock.Clock, limit int) (out []Message) {
 		if !ready(seen, m) {
 			continue
 		}
-		if limit -= size(m); limit < 0 && len(out) > 0 {
+		limit -= size(m)
+		if limit < 0 && len(out) > 0 {
 			break
 		}
 		out = append(out, m)

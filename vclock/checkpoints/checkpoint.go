@@ -68,8 +68,10 @@ func NewView(k Key, s State) View {
 	if len(s.Versions) == 0 {
 		return v
 	}
+
 	all := slices.SortedFunc(slices.Values(s.Versions), func(a, b Version) int { return Compare(b, a) })
-	v.Winner, v.N = &all[0], all[0].Value.N
+	v.Winner = &all[0]
+	v.N = all[0].Value.N
 	var others []vclock.Dot // includes duplicates
 	for _, o := range all {
 		if o.Value.Writer == v.Winner.Value.Writer {
@@ -80,6 +82,7 @@ func NewView(k Key, s State) View {
 			v.Others = append(v.Others, o)
 		}
 	}
+
 	v.Context = v.Context.Minus(vclock.Dots(others...))
 	return v
 }

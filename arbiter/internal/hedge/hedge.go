@@ -85,17 +85,20 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 	if w.Version != 0 { // a store need not recognize its retry
 		return s.inner.CompareAndSwap(ctx, key, from, w)
 	}
+
 	results := s.call(ctx, &s.writes, len(w.Data), func(ctx context.Context) result {
 		return result{err: s.inner.CompareAndSwap(ctx, key, from, w)}
 	})
 	if slices.ContainsFunc(results, func(r result) bool { return r.err == nil }) {
 		return nil
 	}
+
 	response := slices.IndexFunc(results, result.responded)
 	lost := slices.IndexFunc(results, func(r result) bool { return errors.Is(r.err, arbiter.ErrUnknown) })
 	if response < 0 {
 		return results[max(lost, 0)].err
 	}
+
 	c, conflict := errors.AsType[*arbiter.ConflictError](results[response].err)
 	if conflict && lost >= 0 && c.Found.Version != from+1 { // only that version shows that no other try was applied
 		return &arbiter.UnknownError{Key: key, Found: c.Found, Err: cmp.Or(c.Unwrap(), errOverwritten)}
@@ -109,10 +112,13 @@ func (s *Store) call(ctx context.Context, kind *stream, size int, try func(conte
 	defer cancel()
 	s.countPending(kind, 1)
 	defer s.countPending(kind, -1)
-	results, tries, latest := make(chan result, maxTries), 0, time.Time{}
+	results := make(chan result, maxTries)
+	tries := 0
+	latest := time.Time{}
 	start := func() {
 		began := time.Now()
-		tries, latest = tries+1, began
+		tries = tries + 1
+		latest = began
 		go func() {
 			r := try(ctx)
 			if r.responded() {
@@ -122,6 +128,7 @@ func (s *Store) call(ctx context.Context, kind *stream, size int, try func(conte
 			results <- r
 		}()
 	}
+
 	timer := time.NewTimer(minDelay)
 	defer timer.Stop()
 	for start(); len(all) < tries; {
@@ -155,7 +162,8 @@ func (s *Store) record(kind *stream, began time.Time) {
 	kind.mean = cmp.Or(kind.mean, took)
 	kind.deviation += ((took - kind.mean).Abs() - kind.deviation) / 4
 	kind.mean += (took - kind.mean) / 8
-	s.credit, kind.probes = min(s.credit+1, maxCredit), 0
+	s.credit = min(s.credit+1, maxCredit)
+	kind.probes = 0
 	if began.After(kind.answered) {
 		kind.answered = began
 	}

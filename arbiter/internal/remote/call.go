@@ -106,13 +106,16 @@ func (c *Caller) Do(ctx context.Context, request Request) (anyLost bool, err err
 	if err := arbiter.ContextErr(ctx); err != nil {
 		return false, err
 	}
+
 	anyLost, err = c.retry(ctx, c.Timeout, request)
 	if err != nil && errors.Is(ctx.Err(), context.Canceled) {
 		return anyLost, err // cancellation says nothing about the store's health
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.health.Reachable, c.health.Err = err == nil, err
+	c.health.Reachable = err == nil
+	c.health.Err = err
 	if err != nil {
 		c.health.Errors++
 	}
@@ -173,6 +176,7 @@ func (c *Caller) try(ctx context.Context, request Request) (Outcome, error) {
 	} else if ctxErr := arbiter.ContextErr(ctx); ctxErr != nil {
 		err = ctxErr // more specific than the SDK's error
 	}
+
 	c.Log.Debug("arbiter request failed", "store", c.Name, "err", err, "sent", v == Lost)
 	return v, err
 }

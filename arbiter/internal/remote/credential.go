@@ -107,6 +107,7 @@ func (c *Credential[T]) Rejected(err error) error {
 	if time.Since(c.rejectedAt) > maxRejectedInterval {
 		c.rejectedSince = time.Now()
 	}
+
 	c.rejectedAt = time.Now()
 	wait := min(max(c.fetched.Sub(c.rejectedSince), minFetchInterval), maxRejectedInterval)
 	if soon := c.fetched.Add(wait); c.rejectedAt.Before(soon) {
@@ -133,11 +134,13 @@ func (c *Credential[T]) refresh() {
 		expires time.Time
 		err     error
 	}
+
 	results := make(chan result, 1)
 	go func() {
 		value, expires, err := c.fetch(ctx)
 		results <- result{value, expires, err}
 	}()
+
 	var r result
 	select {
 	case r = <-results:
@@ -149,16 +152,23 @@ func (c *Credential[T]) refresh() {
 	defer c.mu.Unlock()
 	close(c.running)
 	c.running = nil
-	now, wait := time.Now(), rereadInterval
+	now := time.Now()
+	wait := rereadInterval
 	if r.err != nil {
 		wait = minFetchInterval + retry.FullJitter(c.failures, minFetchInterval, maxFetchBackoff)
-		c.err, c.failures = &CredentialError{c.source, r.err}, c.failures+1
+		c.err = &CredentialError{c.source, r.err}
+		c.failures = c.failures + 1
 	} else {
 		if !r.expires.IsZero() {
 			wait = max(r.expires.Sub(now)/2, minFetchInterval)
 		}
-		c.value, c.fetched, c.expires, c.err, c.failures = r.value, now, r.expires, nil, 0
+		c.value = r.value
+		c.fetched = now
+		c.expires = r.expires
+		c.err = nil
+		c.failures = 0
 	}
+
 	c.refreshAt = now.Add(wait)
 }
 

@@ -30,7 +30,8 @@ func Transport(base *http.Transport) *http.Transport {
 	t := base.Clone()
 	t.DialContext = hostaddr.Dialer(&net.Dialer{Timeout: ConnectTimeout})
 	t.TLSHandshakeTimeout = ConnectTimeout
-	t.MaxIdleConns, t.MaxIdleConnsPerHost = maxIdleConns, maxIdleConns
+	t.MaxIdleConns = maxIdleConns
+	t.MaxIdleConnsPerHost = maxIdleConns
 	t.Protocols = new(http.Protocols)
 	t.Protocols.SetHTTP1(true)
 	if t.TLSClientConfig != nil {

@@ -61,7 +61,8 @@ func (h *histogram) quantile(q float64) time.Duration {
 	rank := uint64(math.Ceil(q * float64(h.count())))
 	var seen uint64
 	for i := range h.buckets {
-		if seen += h.buckets[i].Load(); seen >= rank && seen > 0 {
+		seen += h.buckets[i].Load()
+		if seen >= rank && seen > 0 {
 			return middle(i)
 		}
 	}

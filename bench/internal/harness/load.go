@@ -94,10 +94,12 @@ func (l *Load) start(workers int) error {
 		}
 		prepared = append(prepared, w)
 	}
+
 	stepped := make(chan struct{}, workers)
 	for i, w := range prepared {
 		l.run.Go(func() { l.work(w, i%len(latencies{}), stepped) })
 	}
+
 	for range prepared {
 		select {
 		case <-stepped:

@@ -70,12 +70,14 @@ func echoWorker(conn *grpc.ClientConn) (Worker, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	responses := make(chan error, 2) // one response and the final error
 	go func() {
 		for err := error(nil); err == nil; responses <- err {
 			err = stream.RecvMsg(new(wrapperspb.BytesValue))
 		}
 	}()
+
 	packet := make([]byte, packetSize)
 	ping := func(ctx context.Context) error {
 		if err := stream.SendMsg(&wrapperspb.BytesValue{Value: packet}); err != nil {

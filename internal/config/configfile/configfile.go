@@ -46,6 +46,7 @@ func parse(name string) (*yaml.Node, error) {
 	case len(text) > maxBytes:
 		return nil, fmt.Errorf("file is longer than %d bytes", maxBytes)
 	}
+
 	documents := yaml.NewDecoder(bytes.NewReader(text))
 	var document, second yaml.Node
 	switch err := documents.Decode(&document); {
@@ -112,6 +113,7 @@ func (f *File) ClientValue(key string, value *yaml.Node) (string, error) {
 	if !slices.Contains(ClientKeys, key) {
 		return "", fmt.Errorf("unknown key %q: a client's file has only %s", key, strings.Join(ClientKeys, ", "))
 	}
+
 	var addrs []string
 	switch {
 	case key == "addr" && value.Decode(&addrs) == nil && len(addrs) > 0:

@@ -58,7 +58,8 @@ func (a *Arbiter) RequireID() error {
 // Replicas validates the flags, and opens each store without sending a request. A missing ID becomes
 // replicated.AnyID. Every Replica.Store is a storeurl.Store. Close them with storeurl.CloseAll. log may be nil.
 func (a *Arbiter) Replicas(ctx context.Context, log *slog.Logger) ([]replicated.Replica, error) {
-	if a.ID = cmp.Or(a.ID, replicated.AnyID); !replicated.ValidID(a.ID) {
+	a.ID = cmp.Or(a.ID, replicated.AnyID)
+	if !replicated.ValidID(a.ID) {
 		return nil, a.Style.Errorf(
 			"invalid --arbiter-id %.40q: want the 32 hexadecimal digits that coordd arbiter init "+
 				"printed, or \"any\"",
@@ -95,6 +96,7 @@ func (a *Arbiter) openStores(ctx context.Context, log *slog.Logger) (replicas []
 		return nil, a.Style.Errorf("--arbiter has %d URLs; list at most three stores and one that you are about to add",
 			len(a.URLs))
 	}
+
 	for i, raw := range a.URLs {
 		r, err := storeurl.Open(ctx, raw, log)
 		if err != nil {

@@ -80,7 +80,9 @@ func scalar(f *pflag.Flag, value *yaml.Node) (string, error) {
 	kind, list := strings.CutSuffix(f.Value.Type(), ",...")
 	separator := ","
 	if strings.HasSuffix(kind, URLListType) {
-		kind, list, separator = "URLs", true, " "
+		kind = "URLs"
+		list = true
+		separator = " "
 	}
 	if list && value.Kind == yaml.SequenceNode {
 		var items []string
@@ -95,7 +97,9 @@ func scalar(f *pflag.Flag, value *yaml.Node) (string, error) {
 	if f.Name == "arbiter-id" && value.Kind == yaml.ScalarNode && value.Value != "" { // it may look like a number
 		return value.Value, nil
 	}
-	tag, want := "!!str", "want a quoted string"
+
+	tag := "!!str"
+	want := "want a quoted string"
 	switch f.Value.Type() {
 	case "bool":
 		tag, want = "!!bool", ExpectedValue(f, nil)
@@ -104,6 +108,7 @@ func scalar(f *pflag.Flag, value *yaml.Node) (string, error) {
 	case "duration":
 		want = ExpectedValue(f, nil)
 	}
+
 	switch value.ShortTag() {
 	case tag:
 		return value.Value, nil

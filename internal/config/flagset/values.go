@@ -68,6 +68,7 @@ func (a *Addresses) Set(s string) error {
 		}
 		list = append(list, field)
 	}
+
 	*a = list
 	return nil
 }

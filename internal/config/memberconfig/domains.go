@@ -31,6 +31,7 @@ func (d *domainSites) Set(s string) error {
 	if s == "" {
 		return nil
 	}
+
 	for pair := range strings.SplitSeq(s, ",") {
 		domain, site, _ := strings.Cut(strings.TrimSpace(pair), "=")
 		if !leases.IsDomain(domain) || site == "" {

@@ -48,6 +48,7 @@ func CheckKeys(config map[string]any) (key string, _ error) {
 			return key, err
 		}
 	}
+
 	c := s.nodeConfig()
 	c.Insecure, c.GossipKeyring, c.Arbiter = true, "", arbiter.NewMemory()
 	err := flagset.Keys.Rename(c.Validate())
@@ -89,10 +90,12 @@ func setKey(flags *pflag.FlagSet, file *configfile.File, key, value *yaml.Node) 
 	if err != nil {
 		return err
 	}
+
 	text, err := flagset.FileValue(file, f, value)
 	if err != nil {
 		return err
 	}
+
 	target := f.Value
 	if strings.HasSuffix(target.Type(), flagset.URLListType) && f.Changed { // Set would add to the list
 		return nil
@@ -100,6 +103,7 @@ func setKey(flags *pflag.FlagSet, file *configfile.File, key, value *yaml.Node) 
 	if _, adds := target.(*domainSites); adds && f.Changed { // Set could not undo the addition
 		target = new(domainSites)
 	}
+
 	before := target.String()
 	if err := target.Set(text); err != nil {
 		return fmt.Errorf("invalid %s %q: %s", key.Value, text, flagset.ExpectedValue(f, err))
@@ -107,6 +111,7 @@ func setKey(flags *pflag.FlagSet, file *configfile.File, key, value *yaml.Node) 
 	if f.Changed {
 		return target.Set(before)
 	}
+
 	flagset.RecordFileSource(flags, f.Name, file, key.Line)
 	return nil
 }

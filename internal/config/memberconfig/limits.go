@@ -15,7 +15,8 @@ import (
 // RegisterLimits adds the checkpoint and topic limits. They apply to writes from clients, not to
 // data replicated from other members.
 func RegisterLimits(fs *pflag.FlagSet, c *node.Config) {
-	checkpointLimits, topicLimits := checkpoints.DefaultLimits(), topics.DefaultLimits()
+	checkpointLimits := checkpoints.DefaultLimits()
+	topicLimits := topics.DefaultLimits()
 	fs.IntVar(&c.Checkpoints.Value, "checkpoint-value-bytes", checkpointLimits.Value, "maximum size of one checkpoint")
 	fs.Uint64Var(&c.Checkpoints.Lease, "checkpoint-lease-bytes", checkpointLimits.Lease,
 		"maximum size of one lease's checkpoints")
@@ -53,7 +54,9 @@ func fitLimits(fs *pflag.FlagSet, c *node.Config, memory uint64) {
 			*limit = min(*limit, to)
 		}
 	}
-	checkpointBytes, topicBytes := memory/8, memory/16
+
+	checkpointBytes := memory / 8
+	topicBytes := memory / 16
 	// One lease or topic must leave room for others.
 	lower("checkpoint-lease-bytes", &c.Checkpoints.Lease, max(checkpointBytes/4, 2*checkpoints.MaxValue))
 	lower("checkpoint-total-bytes", &c.Checkpoints.Total, max(checkpointBytes, c.Checkpoints.Lease))
@@ -64,6 +67,7 @@ func fitLimits(fs *pflag.FlagSet, c *node.Config, memory uint64) {
 		lower(flag, &n, to)
 		*limit = int(n)
 	}
+
 	lowerCount("max-domains", &c.MaxDomains, max(memory/(16<<20), 4)) // each needs room for a useful number of leases
 	lowerCount("max-waiters", &c.MaxWaiters, memory/(32<<10))
 	lowerCount("max-inflight-acquires", &c.MaxInflightAcquires, memory/(32<<10))

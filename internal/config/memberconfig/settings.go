@@ -186,6 +186,7 @@ func (s *Settings) openArbiter(ctx context.Context, c *node.Config) (err error) 
 	case !hasArbiter:
 		return nil
 	}
+
 	c.InMemory = c.DataDir == ""
 	missingID := s.arbiter.RequireID()
 	if s.stores, err = s.arbiter.Replicas(ctx, c.Log); err != nil {

@@ -53,6 +53,7 @@ func Open(ctx context.Context, raw string, log *slog.Logger) (r replicated.Repli
 	if err != nil {
 		return r, err
 	}
+
 	var store Store
 	switch path := strings.Trim(u.Path, "/"); u.Scheme {
 	case "dynamodb":
@@ -82,6 +83,7 @@ func Open(ctx context.Context, raw string, log *slog.Logger) (r replicated.Repli
 	if err != nil {
 		return r, err
 	}
+
 	r = replicated.Replica{Store: store, Name: store.Health().Store, Site: q.Get("site"), Prefix: q.Get("prefix")}
 	if r.Prefix != "" {
 		r.Name += " with prefix " + r.Prefix
@@ -97,16 +99,19 @@ func parseStoreURL(raw string) (*url.URL, url.Values, error) {
 	if urlSecret.MatchString(raw) {
 		return nil, nil, errSecret
 	}
+
 	u, err := url.Parse(strings.Replace(raw, "postgresql://", "postgres://", 1))
 	if err != nil || storeParameters[u.Scheme] == nil || u.Host == "" || u.Fragment != "" {
 		return nil, nil, errors.New(
 			"want dynamodb://TABLE, azblob://ACCOUNT/CONTAINER or postgres://USER@HOST/DATABASE",
 		)
 	}
+
 	q, err := url.ParseQuery(u.RawQuery)
 	if err != nil {
 		return nil, nil, errors.New("malformed parameters; want ?NAME=VALUE&NAME=VALUE")
 	}
+
 	for name, values := range q {
 		switch known := storeParameters[u.Scheme]; {
 		case !slices.Contains(known, name):

@@ -38,7 +38,8 @@ type Use struct {
 
 // NewUse describes a connection from host that is open now. chains are its verified chains.
 func NewUse(chains [][]*x509.Certificate, host string, opened, now time.Time) Use {
-	leaf, first := chains[0][0], First(chains)
+	leaf := chains[0][0]
+	first := First(chains)
 
 	u := Use{
 		Client:  Client{Name: Name(leaf), Host: host},
@@ -92,12 +93,14 @@ func (t *Tracker) Observe(u Use) {
 	if old.Presented.After(u.Presented) {
 		latest = old
 	}
+
 	latest.Open = false
 	latest.Seen = slices.MaxFunc([]time.Time{old.Seen, u.Seen}, time.Time.Compare)
 
 	if t.uses == nil {
 		t.uses = map[Client]Use{}
 	}
+
 	t.uses[u.Client] = latest
 }
 

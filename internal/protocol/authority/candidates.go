@@ -13,6 +13,7 @@ func (m *Machine) nextCandidates() []string {
 	if len(m.node.Candidates) == 0 {
 		return m.r.root.Candidates
 	}
+
 	// An addition needs the member's promise as soon as it is sent (S5). A member that started
 	// during an arbiter outage cannot give one (V16).
 	deferred := m.on(rules.CandidatesDeferred) && (m.awaitsFirstWrite() || l.lastWrite != 0 && l.unconfirmed)

@@ -54,7 +54,8 @@ type verification struct {
 
 // importing reports whether this node owns the current import in its current term.
 func (m *Machine) importing() bool {
-	root, l := &m.r.root, m.leader
+	root := &m.r.root
+	l := m.leader
 	return root.Mode == Importing && l != nil && l.group == root.Group &&
 		root.Owner == Owner{Node: m.cfg.Name, Term: l.term}
 }
@@ -85,7 +86,8 @@ func (m *Machine) failback(now clock.Instant) Action {
 // startFailback applies a pending Pin, Unpin or RequestFailback. Otherwise it works toward an import,
 // provided that the grace period has ended and the cluster is not pinned.
 func (m *Machine) startFailback(now clock.Instant) Action {
-	root, l := &m.r.root, m.leader
+	root := &m.r.root
+	l := m.leader
 	if m.wantUnpin && root.Pinned {
 		next := root.clone()
 		next.Pinned = false
@@ -93,7 +95,8 @@ func (m *Machine) startFailback(now clock.Instant) Action {
 	}
 	if m.wantPin {
 		next := root.clone()
-		next.Pinned, next.Failback.Forced = true, false
+		next.Pinned = true
+		next.Failback.Forced = false
 		return m.writeAction(now, forPin, next)
 	}
 	if m.wantRetry != nil {
@@ -101,6 +104,7 @@ func (m *Machine) startFailback(now clock.Instant) Action {
 		next.Failback = *m.wantRetry
 		return m.writeAction(now, forAttempt, next)
 	}
+
 	eligible := l != nil && (l.group == root.Group || l.group == m.pendingGroup && m.mayReplaceGroup())
 	if !eligible || l.readyAt == 0 || m.node.Epoch == 0 || root.Pinned || m.leaving {
 		return nil
@@ -120,6 +124,7 @@ func (m *Machine) failbackMustWait(now clock.Instant) bool {
 	if m.on(rules.FailbackGrace) && !root.GraceDone {
 		return true // holders may still reclaim their leases (F1)
 	}
+
 	failures := root.Failback.Failures
 	if m.on(rules.FailbackBackoff) && failures > 0 &&
 		now.Sub(m.failbackFrom) < FailbackBackoff(failures)+m.retryDelay() {
@@ -152,7 +157,8 @@ func (m *Machine) HolderWait(now clock.Instant) time.Duration {
 // retryDelay returns how long this leader leaves a failed failback to others. By then every node may have formed a
 // group, and simultaneous verifications would overload the arbiter. A different node goes first each time.
 func (m *Machine) retryDelay() time.Duration {
-	root, nodes := &m.r.root, max(len(m.node.Alive), m.rank())
+	root := &m.r.root
+	nodes := max(len(m.node.Alive), m.rank())
 	if m.leader.group == root.Group || root.Failback.Forced || m.forcedRebootstraps > 0 {
 		return 0
 	}
@@ -163,7 +169,8 @@ func (m *Machine) retryDelay() time.Duration {
 // verifyAndImport starts an import after a recent, successful verification (F0). It records a failure
 // in the root register, so that every member reports it and a new leader backs off too.
 func (m *Machine) verifyAndImport(now clock.Instant) Action {
-	root, v := &m.r.root, m.leader.verification
+	root := &m.r.root
+	v := m.leader.verification
 	switch {
 	case v != nil && v.ended == 0:
 		return nil
@@ -184,14 +191,16 @@ func (m *Machine) verifyAndImport(now clock.Instant) Action {
 
 func (m *Machine) verified(now clock.Instant, a Verify, err error) {
 	if l := m.leader; l != nil && l.verification != nil && l.verification.Verify == a {
-		l.verification.ended, l.verification.err = now, err
+		l.verification.ended = now
+		l.verification.err = err
 	}
 }
 
 // sealLimit returns how long sealing may take, or 0 for no limit of its own. If it is much slower than
 // the verification, the arbiter has slowed down, and resuming fallback mode will be slow too.
 func (m *Machine) sealLimit() time.Duration {
-	v, f := m.leader.verification, m.r.root.Failback
+	v := m.leader.verification
+	f := m.r.root.Failback
 	if v == nil || v.ended == 0 || m.importDeadline() == 0 {
 		return 0
 	}
@@ -238,20 +247,25 @@ func (m *Machine) abandonImport(now clock.Instant, cause error) Action {
 
 // startImport starts an import in a new epoch, or restarts that of an earlier leader (F1).
 func (m *Machine) startImport(now clock.Instant) Action {
-	root, l := &m.r.root, m.leader
+	root := &m.r.root
+	l := m.leader
 	epoch := max(root.Epoch, m.node.Epoch) // a recovered log may have a higher epoch
 	if epoch >= tokens.MaxEpoch {
 		return nil
 	}
+
 	next := root.clone()
 	next.Epoch = epoch + 1
 	next.Failback.Started = root.Failback.Started || root.Mode == Fallback
-	next.Mode, next.Group, next.GraceDone = Importing, l.group, true
+	next.Mode = Importing
+	next.Group = l.group
+	next.GraceDone = true
 	next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
 	// Include all live nodes, because they may have to take over if this one fails (W6).
 	next.Candidates = slices.Compact(
 		slices.Sorted(slices.Values(slices.Concat(m.nextCandidates(), m.node.Alive, []string{m.cfg.Name}))),
 	)
+
 	next.recordTransition(m.cfg.Name, Failback, m.node.Now)
 	a := m.writeAction(now, forFailback, next)
 	if a != nil {
@@ -263,7 +277,8 @@ func (m *Machine) startImport(now clock.Instant) Action {
 // continueImport runs the import (F2). It keeps writing the root register so that a slow import
 // does not cause a takeover.
 func (m *Machine) continueImport(now clock.Instant) Action {
-	root, l := &m.r.root, m.leader
+	root := &m.r.root
+	l := m.leader
 	switch {
 	case m.node.Epoch == root.Epoch:
 		return m.finishImport(now)
@@ -276,6 +291,7 @@ func (m *Machine) continueImport(now clock.Instant) Action {
 	case m.importDeadline() != 0 && root.Failback.limit(timing.ImportLimit) < m.durations.ElectionWait:
 		return nil // the import ends before a takeover is due, and a slow write would delay that end
 	}
+
 	a := m.writeAction(now, forHeartbeat, root.clone())
 	if a != nil {
 		l.nextHeartbeat = now.Add(m.durations.RootWriteInterval)
@@ -287,7 +303,8 @@ func (m *Machine) continueImport(now clock.Instant) Action {
 func (m *Machine) finishImport(now clock.Instant) Action {
 	next := m.r.root.clone()
 	next.Mode, next.RaftEpoch, next.Voters = Raft, next.Epoch, m.voterRecord()
-	next.Owner, next.Failback = Owner{Node: m.cfg.Name, Term: m.leader.term}, FailbackState{}
+	next.Owner = Owner{Node: m.cfg.Name, Term: m.leader.term}
+	next.Failback = FailbackState{}
 	next.Candidates = m.nextCandidates()
 	if c := m.node.Ceiling; c > next.Ceiling() {
 		next.CeilingMs = c.Milliseconds()
@@ -326,7 +343,8 @@ func (m *Machine) FailbackWait() string {
 // whether this call started the unpinning.
 func (m *Machine) Unpin() bool {
 	before := m.wantUnpin
-	m.wantUnpin, m.wantPin = m.r.root.Mode == Fallback && m.r.root.Pinned, false
+	m.wantUnpin = m.r.root.Mode == Fallback && m.r.root.Pinned
+	m.wantPin = false
 	return m.wantUnpin && !before
 }
 
@@ -334,7 +352,10 @@ func (m *Machine) Unpin() bool {
 //
 // It writes the root register even if the cluster is pinned. An earlier unpin whose response was
 // lost can take effect until the register's version changes.
-func (m *Machine) Pin() { m.wantPin, m.wantUnpin = m.r.root.Mode == Fallback, false }
+func (m *Machine) Pin() {
+	m.wantPin = m.r.root.Mode == Fallback
+	m.wantUnpin = false
+}
 
 // Pinning reports whether a Pin is still in progress.
 func (m *Machine) Pinning() bool { return m.wantPin }

@@ -19,11 +19,13 @@ func (m *Machine) bootstrap(now clock.Instant) Action {
 	if !m.cfg.Cluster.IsZero() || !m.node.Group.IsZero() {
 		return nil // this node's cluster has not adopted the arbiter yet
 	}
+
 	root := Root{
 		Cluster: m.r.root.Cluster, Params: params, Epoch: 1, Mode: Importing, GraceDone: true, Group: m.cfg.Nonce(),
 		Owner: Owner{Node: m.cfg.Name}, Candidates: []string{m.cfg.Name}, CeilingMs: params.MinGraceMs,
 		ProofKey: m.cfg.ProofKey, Level: m.node.Level, Ephemeral: m.cfg.Ephemeral,
 	}
+
 	root.recordTransition(m.cfg.Name, Bootstrap, m.node.Now)
 	return m.writeAction(now, forBootstrap, root)
 }
@@ -52,6 +54,7 @@ func (m *Machine) reconcileGroup(now clock.Instant) Action {
 		m.changingGroup = true
 		return Rejoin{Cluster: root.Cluster, Group: root.Group}
 	}
+
 	own := m.node.Group
 	switch {
 	case m.pendingGroup == root.Group && own != m.pendingGroup && m.justBootstrapped(): // just bootstrapped
@@ -69,6 +72,7 @@ func (m *Machine) reconcileGroup(now clock.Instant) Action {
 	case abandoned:
 		return m.rebootstrap()
 	}
+
 	m.changingGroup = true
 	return JoinGroup{Cluster: root.Cluster, Group: root.Group}
 }
@@ -84,7 +88,8 @@ func (m *Machine) failbackPending() bool {
 }
 
 func (m *Machine) formGroup(group leases.ID) Action {
-	m.changingGroup, m.pendingGroup = true, group
+	m.changingGroup = true
+	m.pendingGroup = group
 	return FormGroup{Cluster: m.r.root.Cluster, Group: group}
 }
 
@@ -95,7 +100,8 @@ func (m *Machine) GroupChanged(now clock.Instant, a Action, err error) {
 		m.mustRejoin = false
 	}
 	if _, ok := a.(FormGroup); ok && err == nil {
-		m.leaderlessSince, m.formedAt = now, now
+		m.leaderlessSince = now
+		m.formedAt = now
 		for _, p := range m.absent {
 			p.next = now // see mayReplaceGroup
 		}
@@ -129,13 +135,15 @@ func (m *Machine) isRemoved(root *Root) bool {
 // advertise records this node's address in the root register in fallback mode. No leader does so in
 // that mode, and nodes that lost their data need the addresses to find each other.
 func (m *Machine) advertise(now clock.Instant) Action {
-	root, self := &m.r.root, m.node.Self
+	root := &m.r.root
+	self := m.node.Self
 	if m.on(rules.OwnerWrites) && root.Mode != Fallback {
 		return nil // only the leader writes in the other modes (V5)
 	}
 	if m.leaving || m.wasRemoved() {
 		return nil
 	}
+
 	i := slices.IndexFunc(root.Members, func(o Member) bool { return o.Name == m.cfg.Name })
 	if i >= 0 {
 		self.Slot = root.Members[i].Slot
@@ -149,12 +157,14 @@ func (m *Machine) advertise(now clock.Instant) Action {
 			return nil
 		}
 	}
+
 	next := root.clone()
 	if i >= 0 {
 		next.Members[i] = self
 	} else {
 		next.Members = append(next.Members, self)
 	}
+
 	slices.SortFunc(next.Members, func(a, b Member) int { return strings.Compare(a.Name, b.Name) })
 	next.assignSlots(root)
 	return m.writeAction(now, forMember, next)

@@ -55,7 +55,8 @@ func (m *Machine) finishHandover(err error) {
 // abortHandover fails the current handover, if any. The error matches leases.ErrUnknownOutcome if
 // the write took effect or still can, and leases.ErrUnavailable otherwise.
 func (m *Machine) abortHandover(reason string) {
-	h, root := m.handover, &m.r.root
+	h := m.handover
+	root := &m.r.root
 	if h != nil && h.epoch != 0 &&
 		(m.pendingTakeover() != 0 || root.Mode == Fallback && root.Epoch == h.epoch && root.Pinned) {
 		m.finishHandover(fmt.Errorf("%w: the cluster may now be pinned in fallback mode: %s",
@@ -66,10 +67,12 @@ func (m *Machine) abortHandover(reason string) {
 }
 
 func (m *Machine) stepHandover(now clock.Instant) Action {
-	h, l := m.handover, m.leader
+	h := m.handover
+	l := m.leader
 	if h == nil || l == nil {
 		return nil
 	}
+
 	// If another leader has written the root register since, it may have an open window (S58).
 	superseded := m.on(rules.HandoverOwner) && m.r.root.Owner != Owner{Node: m.cfg.Name, Term: l.term}
 	valid := m.r.root.Mode == Raft && !superseded
@@ -81,6 +84,7 @@ func (m *Machine) stepHandover(now clock.Instant) Action {
 		m.abortHandover("authority changed during the handover")
 		return nil
 	}
+
 	switch h.stage {
 	case stageWait:
 		if l.opened == 0 {
@@ -89,7 +93,8 @@ func (m *Machine) stepHandover(now clock.Instant) Action {
 		if m.on(rules.HandoverWait) && now.Before(l.opened.Add(leases.AddDrift(m.lease()))) {
 			return nil // an earlier leader's window may still be open (S8)
 		}
-		h.stage, l.suspended = stageDrain, true
+		h.stage = stageDrain
+		l.suspended = true
 		if !m.on(rules.HandoverDrain) {
 			h.stage = stageWrite
 			return m.stepHandover(now)
@@ -98,7 +103,9 @@ func (m *Machine) stepHandover(now clock.Instant) Action {
 	case stageWrite:
 		next := m.r.root.clone()
 		next.Epoch++
-		next.Mode, next.GraceDone, next.Pinned = Fallback, false, !m.leaving
+		next.Mode = Fallback
+		next.GraceDone = false
+		next.Pinned = !m.leaving
 		next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
 		next.recordTransition(m.cfg.Name, Handover, m.node.Now)
 		h.epoch = next.Epoch
@@ -145,7 +152,8 @@ func (m *Machine) handoverWritten() {
 // handoverWriteFailed handles a write of the root register that failed or has an unknown outcome.
 // This node makes no promises while the write can still take effect (S2).
 func (m *Machine) handoverWriteFailed() {
-	h, l := m.handover, m.leader
+	h := m.handover
+	l := m.leader
 	if h == nil || l == nil || h.stage != stageWrite || m.pendingTakeover() != 0 {
 		return // the next read resolves an unknown outcome
 	}

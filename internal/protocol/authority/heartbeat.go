@@ -64,14 +64,16 @@ type ownHeartbeat struct {
 
 // finish records the result of a write. It reports whether the arbiter showed the register's version.
 func (h *ownHeartbeat) finish(now clock.Instant, from arbiter.Version, err error) (responded bool) {
-	h.busy, h.wroteAt = false, 0
+	h.busy = false
+	h.wroteAt = 0
 	if errors.Is(err, arbiter.ErrUnknown) {
 		h.lost++
 	} else if !errors.Is(err, arbiter.ErrUnreachable) { // a failure does not show that writes no longer hang
 		h.lost = 0
 	}
 	if err == nil {
-		h.version, h.wroteAt = from+1, now
+		h.version = from + 1
+		h.wroteAt = now
 	} else if conflict, ok := errors.AsType[*arbiter.ConflictError](err); ok { // after a restart or a lost response
 		h.version = conflict.Found.Version
 	} else {
@@ -190,6 +192,7 @@ func (m *Machine) exchangeHeartbeats(now clock.Instant) Action {
 			sent:  now,
 		}
 	}
+
 	for _, p := range m.absent {
 		if !p.unlisted && p.start(now) {
 			return LoadHeartbeat{Member: p.name, Key: m.r.root.HeartbeatKey(p.name), peer: p, sent: now}
@@ -222,9 +225,12 @@ func (m *Machine) HeartbeatLoaded(now clock.Instant, a LoadHeartbeat, version ar
 	case version == p.version:
 		p.unchanged++
 	default:
-		p.advanced, p.unchanged = true, 0
+		p.advanced = true
+		p.unchanged = 0
 	}
-	p.version, p.readAt = version, a.sent
+
+	p.version = version
+	p.readAt = a.sent
 }
 
 // Partitioned returns the sorted names of the members that this node cannot reach although their

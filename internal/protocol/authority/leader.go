@@ -56,7 +56,8 @@ func (t *task) due(epoch uint32, now clock.Instant) bool {
 // finish records that the driver completed the task for epoch. t may be nil.
 func (t *task) finish(epoch uint32, retryAt clock.Instant) {
 	if t != nil && t.epoch == epoch {
-		t.busy, t.retryAt = false, retryAt
+		t.busy = false
+		t.retryAt = retryAt
 	}
 }
 
@@ -76,11 +77,13 @@ func (m *Machine) trackLeadership(now clock.Instant) {
 	if m.leader == nil {
 		m.leader = &leaderState{group: f.Group, arbiterSeen: map[string]uint64{}}
 	}
+
 	l := m.leader
 	l.term = f.Term
 	if f.Ready && l.readyAt == 0 {
 		l.readyAt = now
 	}
+
 	switch {
 	case m.r.root.Mode != Raft || m.r.root.Group != l.group || now.Before(l.until):
 		l.closedSince = 0
@@ -105,7 +108,8 @@ func (m *Machine) awaitsFirstWrite() bool {
 
 // raise applies an epoch bump that is in the root register but not yet in the table.
 func (m *Machine) raise(now clock.Instant) Action {
-	l, epoch := m.leader, m.r.root.Epoch
+	l := m.leader
+	epoch := m.r.root.Epoch
 	if m.node.Epoch < m.lastImport() {
 		return nil // the table is missing an import, which a bump would hide
 	}
@@ -157,10 +161,12 @@ func (m *Machine) transferLeadership(now clock.Instant) Action {
 	if now.Before(max(l.closedSince, l.lastTransfer, l.readyAt).Add(timeout)) {
 		return nil
 	}
+
 	targets := m.Successors(now)
 	if len(targets) == 0 {
 		return nil
 	}
+
 	l.lastTransfer = now
 	return TransferLeadership{Targets: targets}
 }
@@ -172,17 +178,20 @@ func (m *Machine) Successors(now clock.Instant) (names []string) {
 	if l == nil {
 		return nil
 	}
+
 	// If only writes of the root register fail, the heartbeats of others prove nothing. But writes may hang for
 	// this node alone, so that counts only while promises can open the window.
 	mayOpen := len(m.absent) == 0 && (l.closedSince == 0 || now.Sub(l.closedSince) < m.durations.OutageTimeout)
 	if m.on(rules.TransferWritable) && (m.rejected || l.unconfirmed && mayOpen) && m.CanLead(now) {
 		return nil
 	}
+
 	for n, nonce := range l.arbiterSeen {
 		if nonce+1 >= l.polls { // the current poll may have only just started
 			names = append(names, n)
 		}
 	}
+
 	slices.Sort(names)
 	return names
 }

@@ -148,6 +148,7 @@ func (m *Machine) step(now clock.Instant) Action {
 	if !m.r.root.Claimed() {
 		return m.bootstrap(now)
 	}
+
 	for _, step := range []func(clock.Instant) Action{
 		m.reconcileGroup, m.maintainWindow, m.failback, m.stepHandover, m.survey, m.endGrace, m.takeOver, m.advertise,
 		m.removeInFallback, m.exchangeHeartbeats,
@@ -198,7 +199,9 @@ func (m *Machine) read(now clock.Instant) Action {
 	if m.reading || now.Before(due) {
 		return nil
 	}
-	m.reading, m.readStart = true, now
+
+	m.reading = true
+	m.readStart = now
 	return Load{}
 }
 
@@ -234,8 +237,10 @@ func (m *Machine) observe(sent, now clock.Instant, reg arbiter.Register) {
 		return
 	}
 	if !m.known {
-		m.known, m.firstVersion = true, reg.Version
+		m.known = true
+		m.firstVersion = reg.Version
 	}
+
 	root := m.r.root
 	m.rootErr = nil
 	if m.r.data == nil || !bytes.Equal(reg.Data, m.r.data) { // often unchanged
@@ -248,6 +253,7 @@ func (m *Machine) observe(sent, now clock.Instant, reg arbiter.Register) {
 			return
 		}
 	}
+
 	m.setRegister(now, register{reg.Version, root, reg.Data})
 	m.resolve(reg, now)
 }
@@ -282,13 +288,19 @@ func (m *Machine) setRegister(now clock.Instant, r register) {
 	if f := r.root.Failback; r.root.Mode != Fallback || f.Requested && f.Cause == "" {
 		m.wantRetry = nil
 	}
-	m.r, m.changedAfter, m.heartbeat.lost, m.rejected = r, m.unchangedTo, 0, false
-	m.unchangedFrom, m.unchangedTo = now, now
+
+	m.r = r
+	m.changedAfter = m.unchangedTo
+	m.heartbeat.lost = 0
+	m.rejected = false
+	m.unchangedFrom = now
+	m.unchangedTo = now
 	m.windowsClosed = now.Add(leases.AddDrift(m.lease()))
 	m.durations = timing.NewDurations(m.lease(), m.cfg.ElectionTimeout)
 	if r.root.Claimed() {
 		m.cfg.Cluster = r.root.Cluster
 	}
+
 	m.wantUnpin = m.wantUnpin && r.root.Mode == Fallback && r.root.Pinned
 	m.wantPin = m.wantPin && r.root.Mode == Fallback && !r.root.Pinned
 	m.dropStaleWindow()
@@ -346,6 +358,7 @@ func (m *Machine) Swapped(s *Swap, now clock.Instant, err error) {
 	if m.inflight != s {
 		return // already resolved by a read, or issued by a Machine that this one replaced
 	}
+
 	var conflict *arbiter.ConflictError
 	var unknown *arbiter.UnknownError
 	switch m.rejected = false; {
@@ -366,7 +379,8 @@ func (m *Machine) Swapped(s *Swap, now clock.Instant, err error) {
 		m.addUnresolved(s)
 		m.nextRead, m.nextTry = now, now.Add(m.durations.UnknownRetryDelay)
 	default:
-		m.inflight, m.rejected = nil, true
+		m.inflight = nil
+		m.rejected = true
 		m.nextTry = now.Add(m.durations.RetryDelay)
 	}
 	if s.purpose == forHandover {
@@ -408,6 +422,7 @@ func (m *Machine) resolve(reg arbiter.Register, now clock.Instant) {
 		m.inflight = nil // otherwise it would look like another node's write until the response
 		m.addUnresolved(s)
 	}
+
 	for _, s := range m.unresolved {
 		if !m.on(rules.RecognizeWrite) && s.purpose != forBootstrap {
 			continue
@@ -416,6 +431,7 @@ func (m *Machine) resolve(reg arbiter.Register, now clock.Instant) {
 			m.writeSucceeded(s, now)
 		}
 	}
+
 	m.unresolved = slices.DeleteFunc(m.unresolved, func(s *Swap) bool { return reg.Version > s.From })
 }
 
@@ -423,6 +439,7 @@ func (m *Machine) writeSucceeded(s *Swap, now clock.Instant) {
 	if s.From+1 > m.r.version {
 		m.setRegister(now, register{s.From + 1, s.root, s.Write.Data})
 	}
+
 	switch s.purpose {
 	case forBootstrap:
 		m.pendingGroup = s.root.Group
@@ -491,6 +508,7 @@ func (m *Machine) Ceiling() time.Duration {
 	if f := m.inflight; f != nil && f.From == m.r.version {
 		c = min(c, f.root.Ceiling())
 	}
+
 	for _, s := range m.unresolved {
 		if s.From == m.r.version {
 			c = min(c, s.root.Ceiling())

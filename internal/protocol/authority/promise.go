@@ -34,6 +34,7 @@ func (m *Machine) Promise(now clock.Instant, p Promise, follows bool) bool {
 	if p.Inherit != nil {
 		p.Seq = p.Inherit.Seq
 	}
+
 	switch {
 	case !m.known || m.rootErr != nil || !root.Claimed() || p.Cluster != root.Cluster:
 		return false
@@ -62,6 +63,7 @@ func (m *Machine) supports(in *Inheritance, term uint64) bool {
 	if m.r.version < in.Seq {
 		return true // its writes can no longer succeed
 	}
+
 	unasked := func(name string) bool { return !slices.Contains(in.Nodes, name) }
 	addsUnasked := func(s *Swap) bool { return slices.ContainsFunc(s.root.Candidates, unasked) }
 	if m.on(rules.InheritedCandidates) &&

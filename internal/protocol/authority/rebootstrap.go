@@ -17,6 +17,7 @@ func (m *Machine) groupAbandoned(now clock.Instant) bool {
 		m.leaderlessSince = math.MaxInt64
 		return false
 	}
+
 	// Time in a partition does not count, so that the group can elect a leader when it heals.
 	partitioned := m.on(rules.RebootstrapWaits) && slices.ContainsFunc(m.absent, (*absentPeer).alive)
 	// The short turns of ephemeral members would all be over when an obstacle ends.
@@ -27,6 +28,7 @@ func (m *Machine) groupAbandoned(now clock.Instant) bool {
 	if m.forcedRebootstraps > 0 {
 		return true
 	}
+
 	rank := m.rank()
 	if !m.on(rules.RebootstrapOrder) && rank > 1 {
 		return false
@@ -70,6 +72,7 @@ func (m *Machine) rebootstrapObstacle() string {
 	case m.forcedRebootstraps > 0:
 		return ""
 	}
+
 	names := m.absent.names(func(p *absentPeer) bool { return !p.dead() })
 	if m.on(rules.RebootstrapWaits) && len(names) > 0 { // every unreachable member must be dead (H2, V13)
 		if alive := m.Partitioned(); len(alive) > 0 {

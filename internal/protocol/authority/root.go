@@ -272,9 +272,11 @@ func DecodeRoot(b []byte) (Root, error) {
 	if err == nil {
 		return r, nil
 	}
+
 	var head struct {
 		Format int `json:"format"`
 	}
+
 	switch {
 	case json.Unmarshal(b, &head) != nil:
 		return Root{}, errs.Errorf(ErrForeign, "%v: cannot parse %.80q; %s",
@@ -300,6 +302,7 @@ func (r *Root) validate() error {
 	invalid := func(field string, value any, want string) error {
 		return &leases.InvalidError{Field: field, Value: fmt.Sprint(value), Want: want}
 	}
+
 	p := r.Params
 	switch {
 	case r.Format != rootFormat:

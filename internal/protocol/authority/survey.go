@@ -83,6 +83,7 @@ func (m *Machine) survey(now clock.Instant) Action {
 	if m.surveyed == root.Epoch || !m.surveyTask.due(root.Epoch, now) {
 		return nil
 	}
+
 	m.surveyTask = &task{epoch: root.Epoch, busy: true}
 	if !m.on(rules.InstallComplete) {
 		m.surveyed = root.Epoch
@@ -93,14 +94,17 @@ func (m *Machine) survey(now clock.Instant) Action {
 // surveyDelay returns how long after the start of the epoch this node surveys. Concurrent surveys
 // are safe but load the arbiter, so the owner goes first and the others follow in name order.
 func (m *Machine) surveyDelay() time.Duration {
-	owner, turn := m.r.root.Owner, m.durations.SurveyStagger
+	owner := m.r.root.Owner
+	turn := m.durations.SurveyStagger
 	if owner.Node == m.cfg.Name {
 		return 0
 	}
+
 	delay := turn
 	if owner.Term != 0 { // a leader is handing over, and is unlikely to fail
 		delay = m.durations.SurveyRetryDelay
 	}
+
 	for _, name := range m.node.Alive {
 		if name < m.cfg.Name && name != owner.Node {
 			delay += turn

@@ -114,10 +114,12 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 	if m.on(rules.TakeoverPromise) && now.Before(m.promisedUntil.Add(delay)) {
 		return nil // this node promised the leader to wait (T1)
 	}
+
 	mayHang := m.heartbeat.lost >= 2 || !m.ArbiterReachable(now)
 	if m.on(rules.TakeoverWritable) && mayHang && m.r.root.Mode == Raft && m.force == nil {
 		return nil // a takeover with an unknown outcome would block this node's promises (V30)
 	}
+
 	next := m.fallbackRoot(errors.New("the leader stopped during the import"))
 	reason := Takeover
 	if m.force != nil {
@@ -126,6 +128,7 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 			next.Voters = nil // a window may still be open, so a survey could miss a grant (A3)
 		}
 	}
+
 	next.recordTransition(m.cfg.Name, reason, m.node.Now)
 	return m.writeAction(now, forTakeover, next)
 }

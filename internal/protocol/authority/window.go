@@ -33,9 +33,17 @@ func (m *Machine) dropStaleWindow() {
 	if l == nil || m.r.root.Mode == Raft && m.r.root.Group == l.group {
 		return
 	}
-	l.lastWrite, l.candidates, l.opened, l.until, l.source, l.suspended, l.poll, l.raiseTask = 0, nil, 0, 0, "",
-		false, nil, nil
-	l.nextWrite, l.nextPoll = 0, 0
+
+	l.lastWrite = 0
+	l.candidates = nil
+	l.opened = 0
+	l.until = 0
+	l.source = ""
+	l.suspended = false
+	l.poll = nil
+	l.raiseTask = nil
+	l.nextWrite = 0
+	l.nextPoll = 0
 }
 
 // Window returns how much longer this node may grant and renew leases as the leader of term, and
@@ -84,7 +92,8 @@ func (m *Machine) extend(until, now clock.Instant, source WindowSource) {
 	if until <= l.until || until <= now {
 		return
 	}
-	l.until, l.source = until, source
+	l.until = until
+	l.source = source
 	if l.opened == 0 {
 		l.opened = now
 	}
@@ -101,6 +110,7 @@ func (m *Machine) maintainWindow(now clock.Instant) Action {
 		}
 		return m.transferLeadership(now)
 	}
+
 	for _, step := range []func(clock.Instant) Action{m.raise, m.writeWindow, m.requestPromises, m.transferLeadership} {
 		if a := step(now); a != nil {
 			return a
@@ -111,22 +121,27 @@ func (m *Machine) maintainWindow(now clock.Instant) Action {
 
 // writeWindow renews the authority lease and publishes the leader's changes to the root register.
 func (m *Machine) writeWindow(now clock.Instant) Action {
-	l, root := m.leader, &m.r.root
+	l := m.leader
+	root := &m.r.root
 	if m.on(rules.OwnerTerm) && root.Owner.Term > l.term {
 		return nil // a later leader has written the root register (W1)
 	}
 	if m.node.Epoch < root.Epoch || m.inflight != nil || now.Before(m.nextTry) {
 		return nil
 	}
+
 	next, urgent := m.nextRoot()
 	if !urgent && now.Before(m.writeDue()) {
 		return nil
 	}
+
 	s := m.write(now, forWindow, next)
 	if s == nil {
 		return nil
 	}
-	l.nextWrite, l.unconfirmed = now.Add(m.durations.RootWriteInterval), true
+
+	l.nextWrite = now.Add(m.durations.RootWriteInterval)
+	l.unconfirmed = true
 	m.requirePromises(next.Candidates)
 	return s
 }
@@ -134,30 +149,39 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 // nextRoot returns the root register with the leader's changes. urgent means that they must not wait
 // for the next renewal.
 func (m *Machine) nextRoot() (next Root, urgent bool) {
-	l, root := m.leader, &m.r.root
+	l := m.leader
+	root := &m.r.root
 	next = root.clone()
 	next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
 	next.Level = max(root.Level, m.node.Level)
 	urgent = l.lastWrite == 0
 	if names := m.nextCandidates(); m.on(rules.CandidatesVoters) && !slices.Equal(next.Candidates, names) {
-		next.Candidates, urgent = names, true
-	}
-	if next.Voters = m.voterRecord(); !slices.Equal(next.Voters, root.Voters) || !m.recordsOnly(next.Voters) {
+		next.Candidates = names
 		urgent = true
 	}
-	if m.recordMembers(&next); !slices.Equal(next.Removed, root.Removed) {
+
+	next.Voters = m.voterRecord()
+	if !slices.Equal(next.Voters, root.Voters) || !m.recordsOnly(next.Voters) {
+		urgent = true
+	}
+
+	m.recordMembers(&next)
+	if !slices.Equal(next.Removed, root.Removed) {
 		urgent = true
 	}
 	if root.Ephemeral && !slices.Equal(next.Members, root.Members) {
 		urgent = true // a new member is not ready until it is listed
 	}
 	if c := m.node.Ceiling; c > root.Ceiling() {
-		next.CeilingMs, urgent = c.Milliseconds(), true
+		next.CeilingMs = c.Milliseconds()
+		urgent = true
 	} else if m.on(rules.CeilingFollows) && 0 < c && c < root.Ceiling() {
 		next.CeilingMs = c.Milliseconds() // the long leases have ended (V8)
 	}
 	if epoch, reason := m.bump(); epoch > root.Epoch {
-		next.Epoch, next.RaftEpoch, urgent = epoch, epoch, true
+		next.Epoch = epoch
+		next.RaftEpoch = epoch
+		urgent = true
 		next.recordTransition(m.cfg.Name, reason, m.node.Now)
 	}
 	return next, urgent
@@ -194,7 +218,8 @@ func (m *Machine) windowWritten(s *Swap, now clock.Instant) {
 	if l == nil || l.term != s.term || l.group != s.root.Group || m.r.root.Mode != Raft || m.r.root.Group != l.group {
 		return
 	}
-	l.lastWrite, l.unconfirmed = s.From+1, false
+	l.lastWrite = s.From + 1
+	l.unconfirmed = false
 	l.lastWriteSent = s.sent
 	l.candidates = setOf(s.root.Candidates)
 	if f := m.inflight; f != nil && f.purpose == forWindow {
@@ -220,6 +245,7 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 	if probe && !probeDue || now.Before(l.nextPoll) {
 		return nil
 	}
+
 	p := Promise{Cluster: m.r.root.Cluster, Group: l.group, Epoch: m.r.root.Epoch, Term: l.term, Nonce: l.polls + 1}
 	switch {
 	case probe:
@@ -242,17 +268,20 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 // inherit prepares a poll for a window without a write in this term (W11). It returns nil if the leader may not
 // have one.
 func (m *Machine) inherit(now clock.Instant) *Inheritance {
-	l, root := m.leader, &m.r.root
+	l := m.leader
+	root := &m.r.root
 	if root.Ephemeral {
 		return nil // the promise limit counts from a write (E1)
 	}
 	if !m.on(rules.WindowInherited) || m.HandingOver() || m.node.Epoch != root.Epoch || root.Owner.Term > l.term {
 		return nil
 	}
+
 	names := root.Candidates
 	if m.on(rules.InheritedNodes) { // any member may have led since this version (S94)
 		names = append(root.nodes(), m.node.VoterNames...)
 	}
+
 	// Promises delay a takeover (V25), so they must be both needed and sufficient. A first poll looks for a voter
 	// that can lead instead.
 	isVoter := func(name string) bool { return slices.Contains(m.node.VoterNames, name) }
@@ -261,6 +290,7 @@ func (m *Machine) inherit(now clock.Instant) *Inheritance {
 		(l.polls == 0 || slices.ContainsFunc(m.Successors(now), isVoter) || slices.ContainsFunc(names, isAbsent)) {
 		return nil
 	}
+
 	l.candidates = setOf(slices.AppendSeq(slices.Clone(names), maps.Keys(l.candidates)))
 	return &Inheritance{Seq: m.r.version, Nodes: slices.Sorted(maps.Keys(l.candidates)), Voters: m.voterRecord()}
 }
@@ -283,6 +313,7 @@ func (m *Machine) Promised(now clock.Instant, p Promise, name string, promised, 
 	if m.on(rules.PromiseNonce) && l.poll.nonce != p.Nonce {
 		return // a promise for an earlier request expires sooner (S25)
 	}
+
 	delete(l.arbiterSeen, name) // an earlier response may predate an outage that affects all nodes
 	if canLead && name != m.cfg.Name {
 		l.arbiterSeen[name] = p.Nonce
@@ -290,6 +321,7 @@ func (m *Machine) Promised(now clock.Instant, p Promise, name string, promised, 
 	if !promised || l.candidates == nil {
 		return
 	}
+
 	l.poll.promised[name] = true
 	for n := range l.candidates {
 		if !l.poll.promised[n] {

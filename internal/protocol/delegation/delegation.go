@@ -103,7 +103,9 @@ func (m *Machine) Next(now clock.Instant, needTokens bool) (*Request, clock.Inst
 		return r, now
 	case m.reclaimEpoch != 0:
 		r := m.request(table.KindReclaim, now)
-		r.Op.Epoch, r.Op.AcquiredAt, r.Proof = m.reclaimEpoch, m.grant.AcquiredAt, m.grant.Proof
+		r.Op.Epoch = m.reclaimEpoch
+		r.Op.AcquiredAt = m.grant.AcquiredAt
+		r.Proof = m.grant.Proof
 		return r, now
 	case !now.Before(m.renewAt):
 		return m.request(table.KindRenew, now), now
@@ -112,6 +114,7 @@ func (m *Machine) Next(now clock.Instant, needTokens bool) (*Request, clock.Inst
 	case now.Before(m.reserveAt):
 		return nil, min(m.renewAt, m.reserveAt)
 	}
+
 	r := m.request(table.KindReserve, now)
 	r.Op.Count = min(4*m.blockSize, table.MaxBlock) // a busy domain soon needs few requests
 	return r, now
@@ -120,7 +123,10 @@ func (m *Machine) Next(now clock.Instant, needTokens bool) (*Request, clock.Inst
 func (m *Machine) request(kind table.Kind, now clock.Instant) *Request {
 	op := table.Op{Kind: kind, Name: m.cfg.Domain, Session: m.session, Token: m.lease.Token()}
 	if kind == table.KindDelegate || kind == table.KindReclaim {
-		op.Attempt, op.TTL, op.Owner, op.Attributes = m.attempt, m.cfg.TTL, m.cfg.Owner, m.cfg.Attributes
+		op.Attempt = m.attempt
+		op.TTL = m.cfg.TTL
+		op.Owner = m.cfg.Owner
+		op.Attributes = m.cfg.Attributes
 	}
 	return &Request{Op: op, sent: now}
 }
@@ -146,6 +152,7 @@ func (m *Machine) Handle(r *Request, resp Response, now clock.Instant) table.Blo
 		m.lease.RenewFailed(resp.Err)
 		m.reclaimEpoch = 0 // a renewal finds out whether the grace period has ended
 	}
+
 	m.retryAt = now.Add(m.cfg.RenewInterval / 10)
 	return table.Block{}
 }
@@ -166,7 +173,8 @@ func (m *Machine) succeeded(r *Request, resp Response, now clock.Instant) table.
 		}
 		m.reclaimEpoch = 0
 	case table.KindReserve:
-		m.blockSize, m.exhausted = r.Op.Count, nil
+		m.blockSize = r.Op.Count
+		m.exhausted = nil
 	}
 	return resp.Block
 }

@@ -100,6 +100,7 @@ func (c *Config) writeFiller(ctx context.Context, i uint32, held []*leases.Lease
 	for _, l := range held {
 		size += table.EncodedSize(l)
 	}
+
 	for {
 		reg, err := c.load(ctx, i)
 		if err == nil {
@@ -126,15 +127,18 @@ func InstallAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, held [
 		k := cfg.Shards.Of(l.Name)
 		byShard[k] = append(byShard[k], l)
 	}
+
 	limit := maxConcurrentInstalls
 	if cfg.Standby {
 		limit = maxStandbyInstalls
 	}
+
 	// Shards with leases go last, because an install and a reclaim would refuse each other's writes.
 	order := make([]uint32, len(byShard))
 	for k := range order {
 		order[k] = uint32(k)
 	}
+
 	slices.SortStableFunc(order, func(a, b uint32) int { return cmp.Compare(len(byShard[a]), len(byShard[b])) })
 
 	// Most workers wait for the first shard, which shows how fast the arbiter is.
@@ -146,7 +150,8 @@ func InstallAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, held [
 		if i >= limit/4 {
 			_ = clock.Wait(probing, cfg.Clock, yieldUntil)
 		}
-		k, began := order[i], cfg.Clock.Now()
+		k := order[i]
+		began := cfg.Clock.Now()
 		_, err := cfg.rewrite(ctx, NewInstall(k, cfg.Shards, cfg.Rules, arbiter.NewNonce, epoch, raftEpoch, byShard[k]))
 		if now := cfg.Clock.Now(); err == nil && i+limit < len(order) { // the last shards delay no others
 			_ = clock.Wait(ctx, cfg.Clock, min(now.Add(yieldFactor*(now.Sub(began)-slowInstall)), yieldUntil))
@@ -202,6 +207,7 @@ func forEach(ctx context.Context, n, limit int, do func(ctx context.Context, i i
 			}
 		})
 	}
+
 	running.Wait()
 	select {
 	case err := <-errs:

@@ -20,6 +20,7 @@ func (s *Shard) batch(now clock.Instant) Action {
 		}
 		return nil
 	}
+
 	n := min(len(s.queue), maxBatch)
 	for {
 		t, changed := s.apply(s.queue[:n], now)
@@ -55,6 +56,7 @@ func (s *Shard) respondConfirmed(n int) {
 	if s.rules.On(rules.ReadAfterGrace) && s.confirmed <= s.lastGraceAction {
 		return
 	}
+
 	var served, left []*request
 	for i, req := range s.queue {
 		if i < n && req.after < s.confirmed {
@@ -63,6 +65,7 @@ func (s *Shard) respondConfirmed(n int) {
 			left = append(left, req)
 		}
 	}
+
 	s.queue = left
 	for _, req := range served {
 		req.respond()
@@ -98,6 +101,7 @@ func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.R
 			op = table.Op{Kind: table.KindRelease, Name: op.Name, Session: op.Session, Token: op.Token}
 		}
 	}
+
 	op.Epoch = t.Epoch()
 	r := t.Apply(op)
 	// A missing lease may still be reclaimed, so its absence is not final.
@@ -145,6 +149,7 @@ func (s *Shard) reclaim(t *table.Table, op table.Op, now clock.Instant) (table.R
 			return table.Result{}, err
 		}
 	}
+
 	r := t.Apply(op)
 	switch {
 	case r.Outcome == table.StaleEpoch && op.Epoch > t.Epoch():

@@ -41,9 +41,12 @@ func estimateDemand(shards leases.Shards, members int, held []*leases.Lease) (d 
 		k := shards.Of(l.Name)
 		byShard[k] = append(byShard[k], l)
 	}
+
 	var written float64 // bytes per second
 	for _, in := range byShard {
-		writes, size, interval := 0.0, 0, maxWriteInterval
+		writes := 0.0
+		size := 0
+		interval := maxWriteInterval
 		for _, l := range in {
 			writes += 1 / timing.RenewInterval(l.TTL).Seconds()
 			size += table.EncodedSize(l)
@@ -56,6 +59,7 @@ func estimateDemand(shards leases.Shards, members int, held []*leases.Lease) (d 
 		d.reads += float64(members) / pollWithLeases.Seconds()
 		written += writes * float64(size)
 	}
+
 	d.bytes = min(int(written/d.writes), arbiter.MaxData)
 	return d
 }
@@ -70,6 +74,7 @@ func CheckCapacity(ctx context.Context, cfg Config, members int, held []*leases.
 	if len(held) < minProbeLeases {
 		return nil
 	}
+
 	cfg = cfg.withDefaults()
 	d := estimateDemand(cfg.Shards, members, held)
 	need := capacityMargin * (d.reads + d.writes)
@@ -80,6 +85,7 @@ func CheckCapacity(ctx context.Context, cfg Config, members int, held []*leases.
 		again, _ := cfg.probe(ctx, d, requests)
 		served = max(served, again)
 	}
+
 	switch {
 	case served >= requests:
 		return nil
@@ -123,14 +129,17 @@ func (c *Config) probe(ctx context.Context, d demand, want int64) (int64, error)
 		}
 		return err
 	}
+
 	addWorker = func() {
 		if i := started.Add(1) - 1; i < maxProbeWorkers {
 			workers.Go(func() { errs[i] = work(i) })
 		}
 	}
+
 	for range minProbeWorkers {
 		addWorker()
 	}
+
 	workers.Wait()
 	return served.Load(), cmp.Or(errs...)
 }

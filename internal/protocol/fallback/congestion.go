@@ -43,6 +43,7 @@ func (u *usualLatency) add(took time.Duration, now clock.Instant) time.Duration 
 	if !now.Before(u.periodEnd) {
 		u.recent, u.periodEnd = [2]time.Duration{took, cmp.Or(u.recent[0], took)}, now.Add(fastestPeriod)
 	}
+
 	u.recent[0], u.fastest = min(u.recent[0], took), min(cmp.Or(u.fastest, took), took)
 	copy(u.last[1:], u.last[:])
 	u.last[0] = took
@@ -76,7 +77,8 @@ func (s *spareRate) record(excess time.Duration, failed bool, now clock.Instant)
 		s.score = max(s.score-2, 0)
 	}
 	if !failed && s.score > congestedScore && now.Sub(s.decreasedAt) >= decreaseInterval {
-		s.rate, s.decreasedAt = min(s.at(now)/2, firstSpare), now
+		s.rate = min(s.at(now)/2, firstSpare)
+		s.decreasedAt = now
 	}
 }
 

@@ -88,7 +88,8 @@ func (d *shardDriver) run(act Action) {
 		case act == nil:
 		case d.acquire(&held):
 			events = d.perform(act)
-			if held.actions++; held.actions == actionsPerSlot {
+			held.actions++
+			if held.actions == actionsPerSlot {
 				held.release()
 			}
 		default: // the arbiter may have become slow during the wait
@@ -131,6 +132,7 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 		err = cfg.swap(d.r.ctx, d.index, act)
 		report = func(now clock.Instant) []Event { return d.shard.Swapped(began, now, err) }
 	}
+
 	now := cfg.Clock.Now()
 	d.began.Store(0)
 	d.r.load.record(act, began, now, len(d.r.renewalSlots)+len(d.r.otherSlots), err)
@@ -138,27 +140,32 @@ func (d *shardDriver) perform(act Action) (events []Event) {
 	if cfg.Congested != nil && d.r.delaysRenewals(now) {
 		cfg.Congested()
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if errors.Is(err, arbiter.ErrUnreachable) {
 		d.refund(now)
 	}
+
 	d.shard.SetResponsive(d.r.load.responsive(act, now))
 	events = report(cfg.Clock.Now())
 	if err == nil {
 		d.pauseRoutine(now)
 	}
+
 	d.shed(now)
 	if epoch := d.shard.Superseded(); epoch != 0 {
 		d.r.notifySuperseded(epoch)
 	}
+
 	d.logUnreadable()
 	return events
 }
 
 // logUnreadable logs when the shard becomes unreadable. The caller must hold mu.
 func (d *shardDriver) logUnreadable() {
-	err, logged := d.shard.Unreadable(), d.loggedUnreadable
+	err := d.shard.Unreadable()
+	logged := d.loggedUnreadable
 	d.loggedUnreadable = err != nil
 	if err != nil && !logged {
 		d.r.cfg.Log.Error("cannot serve shard", "key", d.r.cfg.Key(d.index), "err", err)
@@ -186,6 +193,7 @@ func (d *shardDriver) setTimer(at clock.Instant) {
 		})
 		d.timer = t
 	}
+
 	d.wake = at
 }
 
@@ -205,6 +213,7 @@ func linearizableRead[T any](
 		seen T
 		err  error
 	}
+
 	done := make(chan shown, 1)
 	if !d.update(func() {
 		reserved := d.reserve(f, d.r.cfg.Clock.Now())
@@ -216,6 +225,7 @@ func linearizableRead[T any](
 	}) {
 		return seen, errClosed
 	}
+
 	select {
 	case s := <-done:
 		return s.seen, s.err

@@ -101,6 +101,7 @@ func (d *shardDriver) propose(op table.Op, rule rule, pause bool, done Callback)
 			return ErrOverloaded
 		}
 	}
+
 	kind := d.shard.kindOf(op, pause)
 	if kind == flowRenew && leases.IsDomain(op.Name) {
 		rule = ruleOf(nil) // several rules may depend on it
@@ -112,6 +113,7 @@ func (d *shardDriver) propose(op table.Op, rule rule, pause bool, done Callback)
 	if d.shard.skipsRead(op, now) && d.r.load.slow(now) {
 		return d.shard.graceError(now)
 	}
+
 	reserved := d.reserve(flow{rule, kind}, now)
 	reserved.pending++
 	d.shard.Propose(op, func(res table.Result, err error) {
@@ -123,10 +125,12 @@ func (d *shardDriver) propose(op table.Op, rule rule, pause bool, done Callback)
 
 // shed rejects the queued ops that propose would reject by now. The caller must hold mu.
 func (d *shardDriver) shed(now clock.Instant) {
-	overloaded, slow := d.r.load.overloaded(now), d.r.load.slow(now)
+	overloaded := d.r.load.overloaded(now)
+	slow := d.r.load.slow(now)
 	if !overloaded && !slow {
 		return
 	}
+
 	d.shard.shed(func(op table.Op) error {
 		switch {
 		case op.Kind == table.KindAcquire && overloaded:
@@ -177,9 +181,11 @@ func (d *shardDriver) next() (Action, clock.Instant) {
 	if at := d.admittedAt(now); now.Before(at) {
 		return nil, at
 	}
+
 	d.shard.delayReads = !slices.ContainsFunc(d.reservations, func(r *reservation) bool {
 		return (r.flow.kind == flowRead || r.flow.kind == flowList) && r.needed() && !now.Before(r.at)
 	})
+
 	act, wake := d.shard.Next(now)
 	if act == nil {
 		return nil, wake
@@ -199,6 +205,7 @@ func (d *shardDriver) admittedAt(now clock.Instant) clock.Instant {
 			r.at = d.routineAt
 		}
 	}
+
 	at := d.shard.nextRefresh(now)
 	if !now.Before(at) {
 		at = never
@@ -209,6 +216,7 @@ func (d *shardDriver) admittedAt(now clock.Instant) clock.Instant {
 			d.reserve(flow{kind: flowBackground}, now).poll = true
 		}
 	}
+
 	for _, r := range d.reservations {
 		if r.needed() {
 			at = min(at, r.at)

@@ -77,12 +77,14 @@ func (l *flowLimiter) reserve(f flow, now clock.Instant) clock.Instant {
 	if f.kind == flowResume || f.kind == flowList {
 		return now
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.warnedAt != 0 && now.Sub(l.warnedAt) >= reportPeriod {
 		l.warnedAt = 0
 		l.log.Info("arbiter is no longer overloaded")
 	}
+
 	start := now
 	if f.kind == flowRoutine { // it waits only for its shard, and so gets into no debt
 		l.pay(allRoutine, now)
@@ -93,6 +95,7 @@ func (l *flowLimiter) reserve(f flow, now clock.Instant) clock.Instant {
 	if f.kind != flowBackground {
 		l.recordWait(f.rule, start.Sub(now), now)
 	}
+
 	l.demands[f.rule] = demandCount{l.demands[f.rule].at(now) + 1, now}
 	return start
 }
@@ -137,7 +140,8 @@ func (l *flowLimiter) refund(f flow, now clock.Instant) {
 
 // base returns the time between f's requests at its base rate, and for how long it can save them up.
 func (l *flowLimiter) base(f flow) (interval, period time.Duration) {
-	if period = basePeriod; f.kind == flowRoutine || f.kind == flowRenew {
+	period = basePeriod
+	if f.kind == flowRoutine || f.kind == flowRenew {
 		period = renewPeriod
 	}
 	period *= time.Duration(1 + l.peers.Load())
@@ -150,10 +154,12 @@ func (l *flowLimiter) busyInterval(f flow, now clock.Instant) time.Duration {
 	if math.IsInf(spare, 1) {
 		return 0
 	}
+
 	baseRate := func(f flow) float64 {
 		interval, _ := l.base(f)
 		return 1 / interval.Seconds()
 	}
+
 	own := baseRate(f)
 	total := own
 	for other := range l.paidUntil {
@@ -161,6 +167,7 @@ func (l *flowLimiter) busyInterval(f flow, now clock.Instant) time.Duration {
 			total += baseRate(other)
 		}
 	}
+
 	rate := max(own+spare, minBusyRate/float64(1+l.peers.Load())*own/total)
 	return time.Duration(float64(time.Second) / rate)
 }
@@ -177,7 +184,9 @@ func (l *flowLimiter) recordWait(r rule, wait time.Duration, now clock.Instant) 
 	if wait <= maxBacklog {
 		return
 	}
-	if l.warnedAt = now; recent.wait <= maxBacklog {
+
+	l.warnedAt = now
+	if recent.wait <= maxBacklog {
 		l.log.Warn("arbiter is overloaded; delaying the requests of a busy policy rule",
 			"rule", cmp.Or(r.names, "clients without a quota"))
 	}
@@ -190,7 +199,8 @@ func (l *flowLimiter) pauseRoutine(pause time.Duration, now clock.Instant) time.
 	if !l.busy(allRoutine, now) {
 		return 0
 	}
-	if l.warnedAt = now; !now.Before(l.pause.until) {
+	l.warnedAt = now
+	if !now.Before(l.pause.until) {
 		l.log.Warn("arbiter is overloaded or failing; delaying renewals so that more of them share a write")
 	}
 	l.pause = recentWait{pause, now.Add(reportPeriod)}
@@ -237,6 +247,7 @@ func (l *flowLimiter) checkGrant(r rule, overloaded bool, now clock.Instant) err
 	case !overloaded:
 		return nil
 	}
+
 	var total float64
 	for _, d := range l.demands {
 		total += d.at(now)
@@ -258,9 +269,11 @@ func (l *flowLimiter) use(now clock.Instant) (all []leases.QuotaUse) {
 			all = append(all, u)
 		}
 	}
+
 	for r, recent := range l.waits {
 		add(leases.QuotaUse{Rule: r.names}, recent)
 	}
+
 	add(leases.QuotaUse{Flag: "the arbiter's capacity"}, l.pause)
 	return all
 }

@@ -88,10 +88,14 @@ func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int,
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if !now.Before(m.respondsUntil) { // an outage is not overload
-		m.score, m.shedsUntil, m.lateUntil = 0, 0, 0
+		m.score = 0
+		m.shedsUntil = 0
+		m.lateUntil = 0
 	}
+
 	var excess time.Duration
-	change, failed := 1, err != nil && !errors.Is(err, arbiter.ErrConflict)
+	change := 1
+	failed := err != nil && !errors.Is(err, arbiter.ErrConflict)
 	if failed {
 		m.failsUntil, m.failingSince = now.Add(pollWithLeases), cmp.Or(m.failingSince, began)
 		if inflight >= minConcurrency {
@@ -103,9 +107,11 @@ func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int,
 		if took < m.latency.fastestRecent()+queueDelay || inflight < minConcurrency {
 			change = -1
 		}
-		m.respondsUntil, m.failingSince = now.Add(loadWindow), 0
+		m.respondsUntil = now.Add(loadWindow)
+		m.failingSince = 0
 		if _, write := act.(Swap); write {
-			m.writesUntil, m.failsUntil = now.Add(loadWindow), 0
+			m.writesUntil = now.Add(loadWindow)
+			m.failsUntil = 0
 			copy(m.writes[1:], m.writes[:])
 			m.writes[0] = took
 		}
@@ -113,6 +119,7 @@ func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int,
 	if failed || excess > queueDelay {
 		m.lateUntil = now.Add(latePeriod)
 	}
+
 	m.spare.record(excess, failed, now)
 	m.renewSpare.record(excess, failed, now)
 	m.score = min(max(m.score+change, 0), 2*overloadScore)
@@ -273,6 +280,7 @@ func (d *shardDriver) acquire(s *slot) bool {
 	if s.semaphore != nil {
 		return true
 	}
+
 	semaphore := d.semaphore()
 	select {
 	case semaphore <- struct{}{}:
@@ -280,6 +288,7 @@ func (d *shardDriver) acquire(s *slot) bool {
 		return true
 	default:
 	}
+
 	d.mu.Lock()
 	d.shard.postpone(d.r.cfg.Clock.Now())
 	d.mu.Unlock()
@@ -300,7 +309,8 @@ func (d *shardDriver) acquire(s *slot) bool {
 
 func (d *shardDriver) semaphore() chan struct{} {
 	var renewing bool
-	if d.inspect(func() { renewing = d.shard.renewing() }); renewing && !d.restricted() {
+	d.inspect(func() { renewing = d.shard.renewing() })
+	if renewing && !d.restricted() {
 		return d.r.renewalSlots
 	}
 	return d.r.otherSlots
@@ -313,7 +323,8 @@ func (d *shardDriver) restricted() (found bool) {
 	defer d.mu.Unlock()
 	for _, r := range d.reservations {
 		if r.pending > 0 && r.flow.kind.extends() {
-			if found = d.r.flows.restricted(r.flow, d.r.cfg.Clock.Now()); !found {
+			found = d.r.flows.restricted(r.flow, d.r.cfg.Clock.Now())
+			if !found {
 				break
 			}
 		}

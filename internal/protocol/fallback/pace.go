@@ -41,6 +41,7 @@ func (s *Shard) nextWrite(now clock.Instant) clock.Instant {
 	if len(s.queue) >= maxBatch { // a full write gains nothing by waiting
 		return now
 	}
+
 	wait := maxWriteInterval
 	for _, req := range s.queue {
 		if s.routine(req, now) {
@@ -77,19 +78,23 @@ func extends(op table.Op) bool { return op.Kind == table.KindRenew || op.Kind ==
 // queueAhead puts one renewal or reclaim of each lease before the rest of a long queue, so that a flood
 // delays only its own leases (V18). It reports whether it queued req.
 func (s *Shard) queueAhead(req *request) bool {
-	name, quota, done := req.op.Name, req.op.Quota, req.done
+	name := req.op.Name
+	quota := req.op.Quota
+	done := req.done
 	switch {
 	case !extends(req.op) || s.ahead[name]:
 		return false
 	case s.Find(name) == nil && (req.op.Kind == table.KindRenew || s.aheadOf[quota] >= maxBatch/4):
 		return false // a client can make up any number of these
 	}
+
 	s.queue = slices.Insert(s.queue, min(len(s.ahead), len(s.queue)), req)
 	s.ahead[name] = true
 	s.aheadOf[quota]++
 	req.done = func(res table.Result, err error) {
 		delete(s.ahead, name)
-		if s.aheadOf[quota]--; s.aheadOf[quota] == 0 {
+		s.aheadOf[quota]--
+		if s.aheadOf[quota] == 0 {
 			delete(s.aheadOf, quota)
 		}
 		done(res, err)

@@ -50,6 +50,7 @@ func (t *peerTracker) update(shared bool) {
 	if t.r.load.outpaced(t.r.cfg.Clock.Now()) { // Addresses needs seconds to notice a change
 		self = ""
 	}
+
 	t.r.load.slowLink.Store(self == "")
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -61,6 +62,7 @@ func (t *peerTracker) update(shared bool) {
 		t.r.flows.peers.Store(int32(len(others))) // those that are not asked count too
 		others = nil
 	}
+
 	t.drop(func(p *peer) bool { return !slices.Contains(others, p.address) })
 	for _, address := range others {
 		if !t.pinging[address] {
@@ -86,6 +88,7 @@ func (t *peerTracker) ping(address string) {
 		p.ctx, p.cancel = context.WithCancel(t.r.ctx)
 		t.assign(append(t.live, p))
 	}
+
 	t.r.flows.peers.Store(int32(len(t.live)))
 }
 
@@ -116,13 +119,16 @@ func preferred(shard uint32, self string, peers []*peer) (best *peer) {
 		sum := sha256.Sum256(binary.BigEndian.AppendUint32([]byte(address), shard))
 		return binary.BigEndian.Uint64(sum[:])
 	}
+
 	var highest uint64
 	if self != "" {
 		highest = weight(self)
 	}
+
 	for _, p := range peers {
 		if w := weight(p.address); w > highest {
-			best, highest = p, w
+			best = p
+			highest = w
 		}
 	}
 	return best

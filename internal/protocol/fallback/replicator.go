@@ -97,7 +97,8 @@ func (r *Replicator) Superseded() <-chan uint32 { return r.superseded }
 func (r *Replicator) Propose(op table.Op, done Callback) error { return r.propose(op, false, done) }
 
 func (r *Replicator) propose(op table.Op, pause bool, done Callback) (err error) {
-	d, rule := r.driverFor(op.Name), ruleOf(r.cfg.NameQuota(op.Name))
+	d := r.driverFor(op.Name)
+	rule := ruleOf(r.cfg.NameQuota(op.Name))
 	if !d.update(func() { err = d.propose(op, rule, pause, done) }) {
 		return errClosed
 	}
@@ -191,6 +192,7 @@ func (r *Replicator) ConfirmAll(ctx context.Context) ([]*leases.Lease, error) {
 	if err := r.awaitList(ctx, list.rule); err != nil {
 		return nil, err
 	}
+
 	found := make([][]*leases.Lease, len(r.drivers))
 	err := forEach(ctx, len(r.drivers), maxConcurrentShards, func(ctx context.Context, i int) (err error) {
 		found[i], err = linearizableRead(ctx, r.drivers[i], list, (*Shard).Leases)
@@ -208,7 +210,8 @@ func (r *Replicator) TrackWaiter(name string, waiting bool) {
 	d.update(func() {
 		if rule, ok := d.waiters[name]; ok {
 			delete(d.waiters, name)
-			if d.waitingRules[rule]--; d.waitingRules[rule] == 0 {
+			d.waitingRules[rule]--
+			if d.waitingRules[rule] == 0 {
 				delete(d.waitingRules, rule)
 			}
 		}
@@ -272,12 +275,14 @@ func (r *Replicator) logReachability(err error) {
 	if r.ctx.Err() != nil {
 		return
 	}
+
 	down := err != nil && !errors.Is(err, arbiter.ErrConflict) && !errors.Is(err, arbiter.ErrTooLarge)
 	switch {
 	case down && r.load.responsive(Load{}, now): // it only rejects some requests
 	case down == r.down, down && r.lastWarning != 0 && now.Before(r.lastWarning.Add(warnInterval)):
 	case down:
-		r.down, r.lastWarning = true, now
+		r.down = true
+		r.lastWarning = now
 		r.cfg.Log.Warn("arbiter is unreachable; cannot serve leases in fallback mode", "err", err)
 	default:
 		r.down = false

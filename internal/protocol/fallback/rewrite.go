@@ -58,12 +58,14 @@ func (r *Rewrite) Next(now clock.Instant) (Action, clock.Instant) {
 		r.inflight = true
 		return Load{}, never
 	}
+
 	after, write, result := r.change(r.found, uint64(r.version)+1)
 	r.result = result
 	if !write {
 		r.end(nil)
 		return nil, never
 	}
+
 	data := table.EncodeShard(after)
 	if len(data) > arbiter.MaxData {
 		r.end(&leases.ExhaustedError{
@@ -71,12 +73,14 @@ func (r *Rewrite) Next(now clock.Instant) (Action, clock.Instant) {
 		})
 		return nil, never
 	}
+
 	r.inflight = true
 	return Swap{From: r.version, Write: arbiter.Write{Nonce: r.nonce(), Data: data}}, never
 }
 
 func (r *Rewrite) end(err error) {
-	r.done, r.err = true, err
+	r.done = true
+	r.err = err
 	if err != nil {
 		r.result = nil
 	}
@@ -100,7 +104,8 @@ func (r *Rewrite) Swapped(now clock.Instant, err error) {
 	case err == nil:
 		r.end(nil)
 	case errors.As(err, &conflict):
-		if r.failures++; r.failures > 1 {
+		r.failures++
+		if r.failures > 1 {
 			r.retryAt = now.Add(jitter(r.nonce(), conflictBackoff(r.failures-1)))
 		}
 		r.observe(conflict.Found)
@@ -127,6 +132,7 @@ func (r *Rewrite) observe(reg arbiter.Register) {
 		r.end(unavailable(r.index, rolledBack(r.index, r.newest, reg)))
 		return
 	}
+
 	found, err := table.DecodeShard(reg.Data)
 	switch {
 	case err != nil:
@@ -134,7 +140,10 @@ func (r *Rewrite) observe(reg arbiter.Register) {
 	case found.Epoch > r.epoch:
 		r.end(&SupersededError{Shard: r.index, Epoch: r.epoch, Found: found.Epoch})
 	default:
-		r.loaded, r.version, r.newest, r.found = true, reg.Version, reg.Version, found
+		r.loaded = true
+		r.version = reg.Version
+		r.newest = reg.Version
+		r.found = found
 	}
 }
 

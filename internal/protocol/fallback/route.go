@@ -77,6 +77,7 @@ func (r *Replicator) Extend(ctx context.Context, ops []table.Op, done func(int, 
 		p := r.route(op)
 		batches[p] = append(batches[p], i)
 	}
+
 	for p, batch := range batches {
 		finish := func(extended []bool) {
 			var rest []int
@@ -101,10 +102,14 @@ func (r *Replicator) forward(p *peer, ops []table.Op, batch []int, pause bool) [
 	for j, i := range batch {
 		part[j] = ops[i]
 	}
-	timeout, ttl := maxForwardTimeout, r.shortestTTL(ops, batch)
-	if pause = pause && ttl >= minRoutineTTL; pause {
+
+	timeout := maxForwardTimeout
+	ttl := r.shortestTTL(ops, batch)
+	pause = pause && ttl >= minRoutineTTL
+	if pause {
 		timeout = maxPausedTimeout
 	}
+
 	ctx, cancel := context.WithTimeout(p.ctx, timeout)
 	defer cancel()
 	roundTrip := r.load.roundTrip()
@@ -116,6 +121,7 @@ func (r *Replicator) forward(p *peer, ops []table.Op, batch []int, pause bool) [
 			cancel()
 		}
 	}).Stop()
+
 	began := r.cfg.Clock.Now()
 	extended, _, err := r.cfg.Peers.Extend(ctx, p.address, part)
 	if err != nil || len(extended) != len(batch) {
@@ -138,12 +144,14 @@ func (r *Replicator) extendHedged(
 			done(i, res, err)
 		}
 	}
+
 	for _, i := range batch {
 		r.extendLocally(ctx, ops[i], func(res table.Result, err error) { finish(i, res, err) })
 	}
 	if len(batch) == 0 || r.cfg.Peers == nil {
 		return
 	}
+
 	var hedge func()
 	hedge = func() {
 		if ctx.Err() != nil {
@@ -174,6 +182,7 @@ func (r *Replicator) extendHedged(
 			time.AfterFunc(pingInterval, func() { r.spawn(hedge) })
 		}
 	}
+
 	time.AfterFunc(forwardTimeout(r.shortestTTL(ops, batch))/2, func() { r.spawn(hedge) })
 }
 
@@ -216,6 +225,7 @@ func (r *Replicator) ExtendForPeer(ctx context.Context, ops []table.Op) ([]bool,
 	if now := r.cfg.Clock.Now(); r.load.failing(now) || r.load.outpaced(now) {
 		return nil, errUnreachable
 	}
+
 	extended := make([]bool, len(ops))
 	finished := make(chan struct{}, len(ops))
 	for i, op := range ops {
@@ -227,6 +237,7 @@ func (r *Replicator) ExtendForPeer(ctx context.Context, ops []table.Op) ([]bool,
 			finished <- struct{}{}
 		})
 	}
+
 	for range ops {
 		select {
 		case <-finished:
@@ -284,6 +295,7 @@ func (r *Replicator) route(op table.Op) (p *peer) {
 	case op.Kind == table.KindReclaim && !r.load.slow(r.cfg.Clock.Now()):
 		return nil // a conflict takes less time than another member might
 	}
+
 	d.inspect(func() {
 		if d.shard.shared() {
 			p = d.preferred.Load()

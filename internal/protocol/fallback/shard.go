@@ -155,11 +155,14 @@ func (s *Shard) Serve(r EpochConfig) {
 	case r.Epoch != 0 && r.Epoch < s.cfg.Epoch:
 		return
 	}
+
 	old := s.cfg.Epoch
-	s.cfg, s.lastGraceAction = r, s.actions
+	s.cfg = r
+	s.lastGraceAction = s.actions
 	if s.supersededBy <= r.Epoch {
 		s.supersededBy = 0
 	}
+
 	s.clearCache()
 	s.rejectAll(s.epochEndedError(old))
 }
@@ -178,9 +181,15 @@ var errNotServed = &leases.UnavailableError{Reason: "this node is not serving in
 func (s *Shard) Superseded() uint32 { return s.supersededBy }
 
 func (s *Shard) clearCache() {
-	s.usable, s.lost, s.started = false, false, false
-	s.view, s.known, s.nextExpiry = table.Shard{}, nil, never
-	s.retryAt, s.conflicts, s.failures = 0, 0, 0
+	s.usable = false
+	s.lost = false
+	s.started = false
+	s.view = table.Shard{}
+	s.known = nil
+	s.nextExpiry = never
+	s.retryAt = 0
+	s.conflicts = 0
+	s.failures = 0
 }
 
 // Propose queues op. done is called once, during this or a later method call. Ops in one write
@@ -206,6 +215,7 @@ func (s *Shard) Propose(op table.Op, done func(table.Result, error)) {
 		req.reject(&leases.ExhaustedError{Resource: "queued ops per shard", Limit: maxQueue})
 		return
 	}
+
 	s.queue = append(s.queue, req)
 }
 
@@ -269,8 +279,10 @@ func (s *Shard) Leases() []*leases.Lease { return s.view.Leases }
 
 // rejectAll fails all reads and all ops that are not in flight.
 func (s *Shard) rejectAll(err error) {
-	queue, reads := s.queue, s.reads
-	s.queue, s.reads = nil, nil
+	queue := s.queue
+	reads := s.reads
+	s.queue = nil
+	s.reads = nil
 	for _, req := range queue {
 		req.reject(err)
 	}

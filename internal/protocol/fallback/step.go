@@ -19,6 +19,7 @@ func (s *Shard) Next(now clock.Instant) (Action, clock.Instant) {
 	if s.inflight != nil || s.checkServing() != nil {
 		return nil, never
 	}
+
 	s.prepare(now)
 	if now.Before(s.retryAt) {
 		return nil, s.retryAt
@@ -127,7 +128,8 @@ func (s *Shard) load() Action {
 
 func (s *Shard) begin(f pendingAction) {
 	s.actions++
-	f.number, f.epoch = s.actions, s.cfg.Epoch
+	f.number = s.actions
+	f.epoch = s.cfg.Epoch
 	s.inflight = &f
 }
 
@@ -135,7 +137,8 @@ func (s *Shard) begin(f pendingAction) {
 func (s *Shard) end(now clock.Instant) *pendingAction {
 	f := s.inflight
 	s.inflight = nil
-	s.batching, s.batchUntil = len(s.queue) > 0, now
+	s.batching = len(s.queue) > 0
+	s.batchUntil = now
 	return f
 }
 
@@ -165,6 +168,7 @@ func (s *Shard) Swapped(began, now clock.Instant, err error) []Event {
 			err = &arbiter.ConflictError{Key: unknown.Key, From: f.from, Found: unknown.Found}
 		}
 	}
+
 	switch {
 	case err == nil:
 		return s.written(began, now, f)
@@ -182,23 +186,29 @@ func (s *Shard) Swapped(began, now clock.Instant, err error) []Event {
 
 // written handles a successful write.
 func (s *Shard) written(began, now clock.Instant, f *pendingAction) (events []Event) {
-	s.conflicts, s.failures = 0, 0
+	s.conflicts = 0
+	s.failures = 0
 	s.newest = f.from + 1
 	if began.Sub(s.wroteAt) >= maxWriteInterval {
 		s.burstFrom = now
 	}
+
 	s.wroteAt, s.roundTrip = now, now.Sub(began)
 	if f.epoch == s.cfg.Epoch { // otherwise the cache was cleared
 		s.version, s.found, s.decodeErr = s.newest, f.table.Shard(), nil
-		s.confirmed, s.confirmedAt, s.lastRead = f.number, began, now
+		s.confirmed = f.number
+		s.confirmedAt = began
+		s.lastRead = now
 		events = s.setView(now, s.found, f.table)
 	}
+
 	for _, a := range f.requests {
 		if a.result.Outcome == table.Reclaimed {
 			s.reclaimed[a.op.Name] = true
 		}
 		a.respond()
 	}
+
 	s.completeReads(f.number, nil)
 	return events
 }
@@ -209,12 +219,17 @@ func (s *Shard) observe(began, now clock.Instant, number uint64, reg arbiter.Reg
 	if s.checkServing() != nil {
 		return nil
 	}
-	s.confirmed, s.confirmedAt, s.lastRead = number, began, now
+
+	s.confirmed = number
+	s.confirmedAt = began
+	s.lastRead = now
 	if s.usable && reg.Version != s.version {
 		s.contendedUntil = now.Add(contentionWindow)
 	}
 	if !s.usable || reg.Version != s.version {
-		s.usable, s.lost, s.version = true, false, reg.Version
+		s.usable = true
+		s.lost = false
+		s.version = reg.Version
 		s.found, s.decodeErr = table.DecodeShard(reg.Data)
 		switch {
 		case s.decodeErr != nil:
@@ -228,6 +243,7 @@ func (s *Shard) observe(began, now clock.Instant, number uint64, reg arbiter.Reg
 			events = s.setView(now, table.MoveShard(s.rules, s.found, s.cfg.Epoch, s.cfg.RaftEpoch), nil)
 		}
 	}
+
 	s.completeReads(number, s.decodeErr)
 	return events
 }
@@ -235,7 +251,8 @@ func (s *Shard) observe(began, now clock.Instant, number uint64, reg arbiter.Reg
 // retry returns a batch to the front of the queue after a conflict.
 func (s *Shard) retry(now clock.Instant, f *pendingAction) {
 	s.requeue(f, f.requests)
-	if s.conflicts++; s.conflicts > 1 {
+	s.conflicts++
+	if s.conflicts > 1 {
 		backoff := conflictBackoff(s.conflicts - 1)
 		if s.renewing() { // two tries must fit into the pause after the winner's burst
 			backoff = min(backoff, maxWriteInterval/5)
@@ -257,7 +274,8 @@ func (s *Shard) requeue(f *pendingAction, requests []*request) {
 
 // outcomeUnknown fails the ops that may take effect, unless they are safe to repeat, and retries the others.
 func (s *Shard) outcomeUnknown(now clock.Instant, f *pendingAction, err error) {
-	s.usable, s.lost = false, f.epoch == s.cfg.Epoch
+	s.usable = false
+	s.lost = f.epoch == s.cfg.Epoch
 	var retried, changed []*request
 	for _, a := range f.requests {
 		if a.changes && !s.mayRetry(a, now, err) {
@@ -267,6 +285,7 @@ func (s *Shard) outcomeUnknown(now clock.Instant, f *pendingAction, err error) {
 			retried = append(retried, a)
 		}
 	}
+
 	s.requeue(f, retried)
 	s.backOff(now)
 	for _, a := range changed {

@@ -29,7 +29,8 @@ func (s *Shard) setView(now clock.Instant, view table.Shard, t *table.Table) []E
 	for _, l := range view.Leases {
 		seen := observation{lease: l, first: now, remoteGrant: s.remoteGrant(l, now, written)}
 		if was, ok := s.known[l.Name]; ok && s.unchanged(was.lease, l) {
-			seen.first, seen.renewed = was.first, was.renewed
+			seen.first = was.first
+			seen.renewed = was.renewed
 		} else if ok {
 			seen.renewed = was.lease.Token == l.Token
 		} else if l.Stamp == installedStamp && s.started {
@@ -37,6 +38,7 @@ func (s *Shard) setView(now clock.Instant, view table.Shard, t *table.Table) []E
 		}
 		known[l.Name] = seen
 	}
+
 	var events []Event
 	for _, l := range s.view.Leases {
 		switch next := known[l.Name].lease; {
@@ -46,7 +48,9 @@ func (s *Shard) setView(now clock.Instant, view table.Shard, t *table.Table) []E
 			events = append(events, Broken{next})
 		}
 	}
-	s.view, s.known = view, known
+
+	s.view = view
+	s.known = known
 	s.updateNextExpiry()
 	for name := range s.awaited {
 		s.noteAwaitedGrant(name)

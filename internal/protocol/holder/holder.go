@@ -91,7 +91,8 @@ func (h *Holder) Attempted(now clock.Instant) Action {
 		return Ignore
 	}
 	if !h.rules.On(rules.FirstSend) || !h.sent {
-		h.sent, h.sentAt = true, now
+		h.sent = true
+		h.sentAt = now
 	}
 	return Send
 }
@@ -103,6 +104,7 @@ func (h *Holder) Granted(g leases.Grant, now clock.Instant) Action {
 	if h.stage != Waiting {
 		return Ignore
 	}
+
 	h.token = g.Token
 	deadline := h.sentAt.Add(leases.SubDrift(h.ttl))
 	queued := h.rules.On(rules.Confirm) && g.Waited
@@ -110,7 +112,9 @@ func (h *Holder) Granted(g leases.Grant, now clock.Instant) Action {
 		h.stage = Confirming
 		return Send
 	}
-	h.stage, h.deadline = Held, deadline
+
+	h.stage = Held
+	h.deadline = deadline
 	return Extend
 }
 
@@ -129,12 +133,15 @@ func (h *Holder) Renew(now clock.Instant) Action {
 func (h *Holder) Renewed(sent, now clock.Instant) Action {
 	deadline := sent.Add(leases.SubDrift(h.ttl))
 	if h.revives(deadline, now) {
-		h.stage, h.deadline, h.err = Held, deadline, nil
+		h.stage = Held
+		h.deadline = deadline
+		h.err = nil
 		return Extend
 	}
 	if v := h.Renew(now); v != Send {
 		return v // a late response must not revive an ended lease (S13, S47)
 	}
+
 	h.renewErr = nil
 	switch {
 	case h.stage == Confirming && !now.Before(deadline):
@@ -142,7 +149,9 @@ func (h *Holder) Renewed(sent, now clock.Instant) Action {
 	case h.stage == Held && deadline <= h.deadline:
 		return Ignore
 	}
-	h.stage, h.deadline = Held, deadline
+
+	h.stage = Held
+	h.deadline = deadline
 	return Extend
 }
 
@@ -166,6 +175,7 @@ func (h *Holder) Reclaim(epoch uint32, now clock.Instant) Action {
 	if epoch < h.epoch || epoch <= h.token.Epoch() {
 		return Ignore
 	}
+
 	h.epoch = epoch
 	if h.stage == Held {
 		return SendReclaim
@@ -173,7 +183,9 @@ func (h *Holder) Reclaim(epoch uint32, now clock.Instant) Action {
 	if !h.rules.On(rules.ReclaimValid) && now.Before(h.sentAt.Add(leases.SubDrift(h.ttl))) {
 		return SendReclaim
 	}
-	h.stage, h.needsRelease = Ended, true // a handover may still carry the grant over
+
+	h.stage = Ended
+	h.needsRelease = true // a handover may still carry the grant over
 	h.err = fmt.Errorf("%w: %q (token %v) was not confirmed before the takeover in epoch %d",
 		leases.ErrLost, h.name, h.token, epoch)
 	return End
@@ -239,7 +251,8 @@ func (h *Holder) Withdraw(cause error) bool {
 		return false
 	}
 	if h.rules.On(rules.AttemptFinal) && h.stage != Ended {
-		h.stage, h.err = Ended, cause
+		h.stage = Ended
+		h.err = cause
 	}
 	h.needsRelease = false
 	return true
@@ -253,7 +266,8 @@ func (h *Holder) Release(now clock.Instant) bool {
 	case h.stage == Ended:
 		return h.settle() == Settle
 	case h.rules.On(rules.AttemptFinal):
-		h.stage, h.err = Ended, leases.ErrReleased
+		h.stage = Ended
+		h.err = leases.ErrReleased
 	}
 	return true
 }
@@ -263,6 +277,7 @@ func (h *Holder) Abandon(cause error) Action {
 	if h.stage == Ended {
 		return h.settle()
 	}
-	h.stage, h.err = Ended, cause
+	h.stage = Ended
+	h.err = cause
 	return End
 }

@@ -47,7 +47,8 @@ func (r *Recovery) newest() (last authority.Root, _ error) {
 			return last, errs.Errorf(authority.ErrForeign, "found a root register of cluster %v instead of %v; "+
 				"check the stores' URLs, the files and --cluster-id", root.Cluster, want)
 		case cmp.Or(cmp.Compare(root.Epoch, last.Epoch), cmp.Compare(reg.Version, version)) > 0:
-			last, version = root, reg.Version
+			last = root
+			version = reg.Version
 		}
 	}
 	if last.Claimed() {
@@ -59,6 +60,7 @@ func (r *Recovery) newest() (last authority.Root, _ error) {
 	if last.Cluster.IsZero() || last.Epoch == 0 || !allowsTakeover {
 		return last, ErrNoRecord
 	}
+
 	last.ProofKey = proof.NewKey()
 	return last, nil
 }
@@ -72,15 +74,19 @@ func (r *Recovery) Plan(now time.Time) (authority.Root, error) {
 	if err := version.Current().Check("the cluster in the arbiter", last.Level); err != nil {
 		return r.next, err
 	}
+
 	last.Epoch, last.CeilingMs = max(last.Epoch, r.Known.Epoch), max(last.CeilingMs, r.Known.CeilingMs)
 	if last.Epoch > tokens.MaxEpoch-2*authority.RecoveryEpochs {
 		return r.next, &leases.ExhaustedError{Resource: "epochs", Limit: uint64(tokens.MaxEpoch)}
 	}
+
 	r.next = last.Recovered(leases.NewID(), now)
 	r.next.RunsLost, r.next.RecoveredAtMs = r.next.Epoch, now.UnixMilli() // a restored table may look intact (O5)
 	if !r.Rules.On(rules.RecoveryTakeover) {
-		r.next.Mode, r.next.Epoch = authority.Fallback, r.next.Epoch+1
+		r.next.Mode = authority.Fallback
+		r.next.Epoch = r.next.Epoch + 1
 	}
+
 	_, err = authority.DecodeRoot(r.next.Encode())
 	if invalid, ok := errors.AsType[*leases.InvalidError](err); ok {
 		err = invalid
@@ -112,7 +118,8 @@ func (r *Recovery) replace(ctx context.Context, s arbiter.Store, key string, dat
 				"pass a newer copy of the root register, or a higher --last-epoch", key, reg.Version/generation)
 		}
 		reg, err = orDamaged(reg, err)
-		if w.Replaces = reg.Nonce; err == nil {
+		w.Replaces = reg.Nonce
+		if err == nil {
 			err = s.CompareAndSwap(ctx, key, reg.Version, w)
 		}
 		if !errors.Is(err, arbiter.ErrConflict) {

@@ -60,6 +60,7 @@ func (s *Store) Load(ctx context.Context, key string) (arbiter.Register, error) 
 	if !hasFloor(key) {
 		return orDamaged(s.cfg.Store.Load(ctx, key))
 	}
+
 	floor := s.floor(key)
 	reg, err := s.cfg.Store.Load(ctx, key)
 	if err == nil {
@@ -89,6 +90,7 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 		}
 		return err
 	}
+
 	floor := s.floor(key)
 	if from < max(floor.version, floor.required) { // such a write could succeed because the register was lost
 		found, err := s.Load(ctx, key)
@@ -97,6 +99,7 @@ func (s *Store) CompareAndSwap(ctx context.Context, key string, from arbiter.Ver
 		}
 		return &arbiter.ConflictError{Key: key, From: from, Found: found}
 	}
+
 	w.Replaces = floor.nonce
 	err := s.cfg.Store.CompareAndSwap(ctx, key, from, w)
 	if err == nil {
@@ -140,6 +143,7 @@ func (s *Store) verify(key string, floor position, reg arbiter.Register) error {
 		root, err = authority.DecodeRoot(reg.Data)
 		foreign = err != nil || root.Claimed() && !id.IsZero() && root.Cluster != id
 	}
+
 	lost := floor.rulesOut(reg)
 	at := s.floors[key]
 	switch {

@@ -30,9 +30,11 @@ func (m *WriteMonitor) CompareAndSwap(ctx context.Context, key string, from arbi
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return err
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.last = m.Clock.Now(); m.lastErr == nil {
+	m.last = m.Clock.Now()
+	if m.lastErr == nil {
 		m.firstFailure = m.last
 	}
 	if m.lastErr = err; errors.Is(err, arbiter.ErrConflict) {

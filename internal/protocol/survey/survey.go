@@ -53,10 +53,12 @@ func Read(set rules.Set, log Log) (Response, error) {
 	if err != nil {
 		return Response{}, err
 	}
+
 	t, last, err := log.Base()
 	if err != nil {
 		return Response{}, err
 	}
+
 	for i := last.Index + 1; set.On(rules.SurveyTail) && i <= end; i++ {
 		term, ops, err := log.Entry(i)
 		if err != nil {
@@ -100,6 +102,7 @@ func (t *Tally) Add(server string, r Response) {
 	if t.rules.On(rules.SurveyVoters) && !slices.Contains(t.voters, server) {
 		return // it may not have been part of any majority (S66)
 	}
+
 	t.responded = append(t.responded, server)
 	later := r.Last.After(t.latest.Last)
 	if !t.rules.On(rules.SurveyLastTerm) {

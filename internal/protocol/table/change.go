@@ -11,10 +11,12 @@ func ChangeOf(r Result, revision uint64) (leases.Change, bool) {
 	if l == nil {
 		return leases.Change{}, false
 	}
+
 	c := leases.Change{
 		Revision: revision, Name: l.Name, Token: l.Token,
 		Owner: l.Owner, TTL: l.TTL, Attributes: l.Attributes, AcquiredAt: l.AcquiredAt,
 	}
+
 	switch r.Outcome {
 	case Granted:
 		c.Kind = leases.ChangeGranted
@@ -23,7 +25,8 @@ func ChangeOf(r Result, revision uint64) (leases.Change, bool) {
 	case Transferred:
 		c.Kind, c.Token, c.Next = leases.ChangeTransferred, r.End.Token, l.Token
 	case Freed:
-		c.Kind, c.Free = freedBy(r.End.Reason), true
+		c.Kind = freedBy(r.End.Reason)
+		c.Free = true
 	default:
 		return leases.Change{}, false
 	}

@@ -19,9 +19,11 @@ func (t *Table) Check(name string, token tokens.Token) leases.CheckResult {
 	if own, ok := t.Ended(name, token); ok {
 		c.Reason = own.Reason
 	}
+
 	switch {
 	case held && token == l.Token:
-		c.TokenState, c.Broken = leases.TokenHeld, l.Broken
+		c.TokenState = leases.TokenHeld
+		c.Broken = l.Broken
 	case token < c.Newest:
 		c.TokenState = leases.TokenSuperseded
 	case token > t.Newest():

@@ -39,6 +39,7 @@ func ReadHeader(b []byte, magic byte) (version uint32, since string, rest []byte
 	if got := d.Byte("magic byte"); d.Err() == nil && got != magic {
 		d.Failf("magic byte is %#02x, expected %#02x", got, magic)
 	}
+
 	version = d.Uint32("version")
 	since = d.String("release", maxSince)
 	if d.Err() == nil && (version == 0 || !validRelease(since)) {
@@ -165,6 +166,7 @@ func (o *OpDecoder) Decode(b []byte, op *Op) (rest []byte, err error) {
 	if d.Err() == nil && !op.Kind.known() {
 		return nil, &leases.UnreadableError{Format: fmt.Sprintf("op of %v", op.Kind)}
 	}
+
 	body := decoder{Reader: d.Record("body", op.Kind.maxBody()), owner: o.owner}
 	body.op(op)
 	if body.Finish() == nil {
@@ -175,6 +177,7 @@ func (o *OpDecoder) Decode(b []byte, op *Op) (rest []byte, err error) {
 	if body.Err() != nil {
 		return nil, fmt.Errorf("%v: %w", op.Kind, body.Err())
 	}
+
 	o.owner = body.owner
 	return d.Rest(), nil
 }

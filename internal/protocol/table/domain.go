@@ -45,10 +45,12 @@ func (t *Table) delegate(op *Op) Result {
 	case !t.held.fits(op, old):
 		return Result{Outcome: ShardFull}
 	}
+
 	r := Result{Outcome: Granted}
 	if held {
 		r = Result{Outcome: Transferred, End: t.end(old, leases.ReasonTransferred).End}
 	}
+
 	r.Lease = t.grant(op, op.Session)
 	r.Block = t.reserveBlock(FirstBlock)
 	if held {
@@ -137,7 +139,8 @@ func (d *domainTokens) advance() {
 	b := &d.blocks[0]
 	d.last = b.First
 	b.First += tokens.Token(b.Stride)
-	if b.Count--; b.Count == 0 {
+	b.Count--
+	if b.Count == 0 {
 		d.blocks = d.blocks[1:]
 	}
 }

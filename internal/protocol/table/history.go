@@ -36,10 +36,12 @@ func (h *history) add(e leases.EndRecord) {
 		h.unindex(at)
 		h.oldest = (at + 1) % h.capacity
 	}
+
 	prev, ok := h.byName[e.Name]
 	if !ok {
 		prev = -1
 	}
+
 	h.ring[at] = historyEntry{e, prev}
 	h.byName[e.Name] = int32(at)
 }

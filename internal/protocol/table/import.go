@@ -20,6 +20,7 @@ func (t *Table) importPart(op *Op) Result {
 			return Result{Outcome: Ignored}
 		}
 	}
+
 	switch {
 	case op.Epoch < t.staged.epoch:
 		return Result{Outcome: StaleEpoch}
@@ -27,6 +28,7 @@ func (t *Table) importPart(op *Op) Result {
 		t.staged = staging{epoch: op.Epoch, leaseSet: newLeaseSet()}
 		t.staged.setShards(t.held.shards)
 	}
+
 	for _, l := range op.Leases {
 		t.staged.put(staged(l))
 	}
@@ -53,6 +55,7 @@ func (t *Table) importAll(op *Op) Result {
 	if op.Epoch < t.staged.epoch {
 		return Result{Outcome: StaleEpoch}
 	}
+
 	next := newLeaseSet()
 	if op.Epoch == t.staged.epoch {
 		next = t.staged.leaseSet
@@ -62,12 +65,14 @@ func (t *Table) importAll(op *Op) Result {
 	if uint64(next.leases.Len()) != uint64(op.Count) {
 		return Result{Outcome: Mismatch, Field: "count"}
 	}
+
 	// Mutating the leases is safe here: callers have not seen them, and snapshots do not read the
 	// stamps of staged leases.
 	next.leases.Ascend(func(e entry) bool {
 		e.lease.Stamp = t.stamp(nil)
 		return true
 	})
+
 	t.held = next
 	t.advance(op.Epoch)
 	t.ended.drop(t.contradicts)
@@ -89,10 +94,12 @@ func (t *Table) adopt(op *Op) Result {
 	default:
 		return Result{Outcome: Mismatch, Field: "shards"}
 	}
+
 	sharded := t.held
 	if !sharded.setShards(op.Shards) {
 		return Result{Outcome: ShardFull}
 	}
+
 	t.held = sharded
 	if t.staged.epoch != 0 {
 		t.staged.setShards(op.Shards)

@@ -54,7 +54,8 @@ func (s *leaseSet) remove(l *leases.Lease) {
 }
 
 func (s *leaseSet) uncount(l *leases.Lease) {
-	if s.ttls[l.TTL]--; s.ttls[l.TTL] == 0 {
+	s.ttls[l.TTL]--
+	if s.ttls[l.TTL] == 0 {
 		delete(s.ttls, l.TTL)
 	}
 	if s.fill != nil {
@@ -79,6 +80,7 @@ func (s *leaseSet) setShards(shards leases.Shards) bool {
 	if shards == (leases.Shards{}) {
 		return true
 	}
+
 	s.fill = make([]uint32, shards.Count)
 	fits := true
 	s.leases.Ascend(func(e entry) bool {

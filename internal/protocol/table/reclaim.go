@@ -30,6 +30,7 @@ func (t *Table) reclaim(op *Op) Result {
 	case t.rules.On(rules.ReclaimEarlier) && op.Token.Epoch() >= t.epoch:
 		return Result{Outcome: Absent, End: leases.EndRecord{Name: op.Name, Token: op.Token}}
 	}
+
 	l, ok := t.Get(op.Name)
 	switch {
 	case ok && l.Token == op.Token && l.Session == op.Session:
@@ -40,6 +41,7 @@ func (t *Table) reclaim(op *Op) Result {
 	case t.rules.On(rules.ReclaimHigher) && ok && l.Token >= op.Token:
 		return Result{Outcome: Rejected, Lease: l}
 	}
+
 	l = leaseOf(op, op.Session)
 	l.Attempt, l.Token, l.Stamp = leases.ID{}, op.Token, t.stamp(nil)
 	t.held.put(l)

@@ -57,6 +57,7 @@ func appendLeaseJSON(b []byte, l *leases.Lease) []byte {
 		b = append(b, `,"attempt":"`...)
 		b = append(hex.AppendEncode(b, l.Attempt[:]), '"')
 	}
+
 	b = appendNumber(b, "stamp", l.Stamp)
 	if l.Broken {
 		b = append(b, `,"broken":true`...)
@@ -91,6 +92,7 @@ func appendOwner(b []byte, o leases.Owner) []byte {
 		b = append(b, `"pid":`...)
 		b = append(strconv.AppendUint(b, uint64(o.PID), 10), ',')
 	}
+
 	b[len(b)-1] = '}' // overwrite the trailing comma
 	return b
 }
@@ -176,10 +178,12 @@ func DecodeShard(b []byte) (Shard, error) {
 	if len(b) == 0 {
 		return Shard{}, nil
 	}
+
 	s, err := decodeShard(b)
 	if err == nil {
 		return s, nil
 	}
+
 	var head struct {
 		Format uint32 `json:"format"`
 	}
@@ -198,6 +202,7 @@ func decodeShard(b []byte) (Shard, error) {
 	if err := d.Decode(&r); err != nil {
 		return Shard{}, err
 	}
+
 	s := Shard{Epoch: r.Epoch, Closed: r.Closed, Counter: r.Counter}
 	for i := range r.Leases {
 		l, err := r.Leases[i].lease()
@@ -249,6 +254,7 @@ func (s *Shard) invalid() error {
 	case s.Epoch == 0 && (s.Closed || s.Counter != 0 || len(s.Leases) > 0):
 		return errors.New("non-empty shard has no epoch")
 	}
+
 	var last string // sorts before every valid name
 	for _, l := range s.Leases {
 		if err := invalidLease(l); err != nil {

@@ -32,6 +32,7 @@ func MoveShard(set rules.Set, s Shard, epoch, raftEpoch uint32) Shard {
 	if s.Epoch >= epoch {
 		return s
 	}
+
 	current := s.Epoch > raftEpoch
 	moved := Shard{Epoch: epoch, Closed: set.On(rules.KeptShardCloses) && current}
 	if set.On(rules.MoveByRaftEpoch) && !current {
@@ -40,6 +41,7 @@ func MoveShard(set rules.Set, s Shard, epoch, raftEpoch uint32) Shard {
 	if !set.On(rules.MoveKeeps) && current {
 		return moved
 	}
+
 	moved.Leases = s.Leases
 	return moved
 }
@@ -61,7 +63,8 @@ func OpenShard(set rules.Set, s Shard, index uint32, shards leases.Shards, stamp
 		panic(fmt.Sprintf("table: shard index %d out of range for %d shards", index, shards.Count))
 	}
 	t := New(set)
-	t.epoch, t.counter = s.Epoch, s.Counter
+	t.epoch = s.Epoch
+	t.counter = s.Counter
 	t.shard = &openShard{index: index, stamp: stamp, closed: s.Closed}
 	t.held.shards, t.held.fill = shards, make([]uint32, 1)
 	for _, l := range s.Leases {
@@ -129,6 +132,7 @@ func (op Op) CheckQuota(shards leases.Shards, costs iter.Seq2[string, int]) erro
 	if !op.Quota.Partial() {
 		return nil
 	}
+
 	used := 0
 	for name, n := range costs {
 		if name != op.Name && op.Quota.Match(name) {

@@ -76,6 +76,7 @@ func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 		b = binenc.AppendBytes(b[:0], record)
 		buf.Write(b)
 	}
+
 	buf.Write(binary.AppendUvarint(b[:0], uint64(s.staging)))
 	if s.staging != 0 {
 		writeLeases(buf, s.staged, appendStaged)
@@ -83,6 +84,7 @@ func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 	if err := buf.Flush(); err != nil {
 		return out.n, err
 	}
+
 	_, err := out.Write(binary.BigEndian.AppendUint32(nil, out.sum.Sum32()))
 	return out.n, err
 }
@@ -132,6 +134,7 @@ func (d *decoder) staged() *leases.Lease {
 		Name: d.String("name", leases.MaxName), Session: d.id("session"), Attempt: d.id("attempt"),
 		Token: d.token("token"),
 	}
+
 	l.TTL, l.Owner, l.Attributes, l.AcquiredAt = d.leaseFields()
 	l.Attributes = bytes.Clone(l.Attributes)
 	l.Broken = d.Bool("broken flag")
@@ -200,16 +203,19 @@ func (in *tableReader) take(size int, f func(*decoder)) {
 	if in.err != nil {
 		return
 	}
+
 	b, err := in.r.Peek(size)
 	if err != nil && err != io.EOF { // the decoder detects truncation
 		in.err = err
 		return
 	}
+
 	d := newDecoder(b)
 	f(&d)
 	if in.err = cmp.Or(in.err, d.Err()); in.err != nil {
 		return
 	}
+
 	n := len(b) - d.Len()
 	in.sum = crc32.Update(in.sum, castagnoli, b[:n])
 	_, in.err = in.r.Discard(n)
@@ -236,6 +242,7 @@ func (in *tableReader) header(t *Table) {
 		}
 		*d, in.err = newDecoder(rest), err
 	})
+
 	in.take(len(t.cluster)+6*binary.MaxVarintLen64, func(d *decoder) {
 		t.cluster = d.id("cluster")
 		t.initialVoters = d.Uint32("initial voters")
@@ -310,6 +317,7 @@ func (in *tableReader) staging(t *Table) {
 	if in.err != nil || t.staged.epoch == 0 {
 		return
 	}
+
 	t.staged.leaseSet = newLeaseSet()
 	t.staged.setShards(t.held.shards)
 	in.each("staged lease", false, func(l *leases.Lease) error {

@@ -57,12 +57,14 @@ func (t *Table) apply(op *Op) Result {
 	if op.invalid() != nil || !t.accepts(op.Kind) {
 		return Result{Outcome: Ignored}
 	}
+
 	switch op.Kind {
 	case KindBootstrap:
 		return t.bootstrap(op)
 	case KindBump, KindImportPart, KindImport:
 		return t.applyEpochOp(op)
 	}
+
 	anyEpoch := !t.rules.On(rules.ReclaimEpoch) && op.Kind == KindReclaim
 	switch {
 	case t.epoch == 0:
@@ -74,6 +76,7 @@ func (t *Table) apply(op *Op) Result {
 	case !t.stores(op):
 		return Result{Outcome: Ignored}
 	}
+
 	switch op.Kind {
 	case KindAcquire:
 		return t.acquire(op)
@@ -119,7 +122,9 @@ func (t *Table) bootstrap(op *Op) Result {
 	case op.Epoch > tokens.MaxEpoch:
 		return Result{Outcome: TokensExhausted}
 	}
-	t.cluster, t.initialVoters, t.epoch = op.Cluster, op.InitialVoters, op.Epoch
+	t.cluster = op.Cluster
+	t.initialVoters = op.InitialVoters
+	t.epoch = op.Epoch
 	t.held.setShards(op.Shards)
 	return Result{Outcome: Bootstrapped}
 }
@@ -130,6 +135,7 @@ func (t *Table) applyEpochOp(op *Op) Result {
 	if op.Kind == KindBump {
 		rule = rules.BumpGreater
 	}
+
 	switch {
 	case t.epoch == 0:
 		return Result{Outcome: NotBootstrapped}
@@ -140,6 +146,7 @@ func (t *Table) applyEpochOp(op *Op) Result {
 	case op.Epoch > tokens.MaxEpoch:
 		return Result{Outcome: TokensExhausted}
 	}
+
 	switch op.Kind {
 	case KindImportPart:
 		return t.importPart(op)
@@ -153,7 +160,8 @@ func (t *Table) applyEpochOp(op *Op) Result {
 
 // advance starts an epoch and discards any pending import that it makes obsolete.
 func (t *Table) advance(epoch uint32) {
-	t.epoch, t.counter = epoch, 0
+	t.epoch = epoch
+	t.counter = 0
 	if t.staged.epoch <= epoch {
 		t.staged = staging{}
 	}
@@ -186,6 +194,7 @@ func (t *Table) grant(op *Op, session leases.ID) *leases.Lease {
 	} else {
 		t.counter++
 	}
+
 	l := leaseOf(op, session)
 	l.Token, l.Stamp = t.Newest(), t.stamp(nil)
 	t.held.put(l)
@@ -205,11 +214,14 @@ func (t *Table) acquireHeld(l *leases.Lease, op *Op) Result {
 	case t.rules.On(rules.AttemptMatches) && l.Attempt != op.Attempt: // leases are not reentrant (S21)
 		r.Outcome = Rejected
 	case l.TTL != op.TTL:
-		r.Outcome, r.Field = Mismatch, "ttl"
+		r.Outcome = Mismatch
+		r.Field = "ttl"
 	case l.Owner != op.Owner:
-		r.Outcome, r.Field = Mismatch, "owner"
+		r.Outcome = Mismatch
+		r.Field = "owner"
 	case !bytes.Equal(l.Attributes, op.Attributes):
-		r.Outcome, r.Field = Mismatch, "attributes"
+		r.Outcome = Mismatch
+		r.Field = "attributes"
 	}
 	return r
 }
@@ -255,6 +267,7 @@ func (t *Table) breakLease(op *Op) Result {
 	case l.Broken:
 		return Result{Outcome: Repeated, Lease: l}
 	}
+
 	broken := *l
 	broken.Broken = true
 	t.held.replace(&broken)

@@ -32,6 +32,7 @@ func Classify(err error, sent bool) Outcome {
 	case !sent:
 		return Unsent
 	}
+
 	response, ok := errors.AsType[interface {
 		error
 		HTTPStatusCode() int
@@ -42,6 +43,7 @@ func Classify(err error, sent bool) Outcome {
 	if response.HTTPStatusCode() == http.StatusRequestEntityTooLarge {
 		return Rejected
 	}
+
 	apiErr, ok := errors.AsType[smithy.APIError](err)
 	if !ok || apiErr.ErrorCode() == "" || apiErr.ErrorCode() == "UnknownError" {
 		return Lost

@@ -44,10 +44,13 @@ func BeginCall(local net.Addr, kind leases.CallKind) (end func(), err error) {
 	if !ok || a.conn.rule.Load() == nil {
 		return func() {}, nil
 	}
-	q, own := a.conn.rule.Load(), &a.conn.calls[kind]
+
+	q := a.conn.rule.Load()
+	own := &a.conn.calls[kind]
 	if own.Add(1) <= OwnCalls {
 		return func() { own.Add(-1) }, nil
 	}
+
 	own.Add(-1)
 	shared := &q.Calls[kind]
 	if limit := max(minSharedCalls, a.conn.gate.Total*q.Percent/100); shared.Add(1) > int64(limit) {

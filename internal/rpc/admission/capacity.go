@@ -38,21 +38,27 @@ func (c MemberSize) ClientCapacity(cpus float64) int {
 
 // ClusterCapacity returns the capacity for a member that gets the given CPUs, and has here of the clients.
 func ClusterCapacity(size MemberSize, cpus float64, here int, peers []PeerLoad) (c Capacity) {
-	nominal, capacity := size.ClientCapacity(size.CPUs), size.ClientCapacity(cpus)
-	all, short := []int{capacity}, cpus < size.CPUs
+	nominal := size.ClientCapacity(size.CPUs)
+	capacity := size.ClientCapacity(cpus)
+	all := []int{capacity}
+	short := cpus < size.CPUs
 	for _, p := range peers {
 		short = short || p.ShortOfCPU
 		c.Elsewhere, c.RulesElsewhere = c.Elsewhere+p.Clients, append(c.RulesElsewhere, p.RuleClients)
 		all = append(all, cmp.Or(p.ClientCapacity, nominal))
 	}
+
 	// Any site may have to take all clients. But one slow follower must not block every job.
-	if slices.Sort(all); len(all) > 1 && !size.overridesCPUs() {
+	slices.Sort(all)
+	if len(all) > 1 && !size.overridesCPUs() {
 		c.Shared = min(all[1], cmp.Or(size.MaxClients, all[1]))
 		if here < capacity {
 			capacity = all[1]
 		}
 	}
+
 	limit := cmp.Or(size.MaxClients, nominal)
-	c.Limit, c.Lowered = min(limit, capacity), short && capacity < limit
+	c.Limit = min(limit, capacity)
+	c.Lowered = short && capacity < limit
 	return c
 }

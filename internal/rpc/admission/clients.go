@@ -118,7 +118,8 @@ func (s *Session) uncount(end bool) {
 	if s.counted {
 		_ = updateClient(s.local, false, func(c *gatedConn) { c.client.sessions-- })
 	}
-	s.counted, s.ended = false, s.ended || end
+	s.counted = false
+	s.ended = s.ended || end
 }
 
 // CountClient is like BeginSession for a call outside a session. The connection counts until it closes.
@@ -131,7 +132,10 @@ func updateClient(local net.Addr, isNew bool, update func(*gatedConn)) error {
 	if !ok || a.conn.rule.Load() == nil {
 		return nil
 	}
-	c, l, rule := a.conn, &a.conn.gate.Clients, a.conn.rule.Load()
+
+	c := a.conn
+	l := &a.conn.gate.Clients
+	rule := a.conn.rule.Load()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	counted := c.client.counts()
@@ -142,12 +146,14 @@ func updateClient(local net.Addr, isNew bool, update func(*gatedConn)) error {
 			return err
 		}
 	}
+
 	switch update(c); {
 	case c.client.counts() == counted:
 	case counted:
 		delete(l.here, c)
 		key := ruleKey(rule)
-		if l.byRule[key]--; l.byRule[key] == 0 {
+		l.byRule[key]--
+		if l.byRule[key] == 0 {
 			delete(l.byRule, key)
 		}
 	default:
@@ -164,11 +170,13 @@ func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
 	if all.Limit == 0 {
 		return nil
 	}
+
 	own := int(l.byRule[ruleKey(rule)])
 	hasUsedReserve := own*reservedPart >= all.Limit
 	if all.Used >= all.Limit && hasUsedReserve {
 		return &leases.ExhaustedError{Resource: all.Resource, Limit: uint64(all.Limit), Flag: all.Flag}
 	}
+
 	u := rule.Use(leases.QuotaClients, own, all.Limit)
 	if u.Used < u.Limit && hasUsedReserve {
 		u = l.ruleUse(rule, c)
@@ -195,10 +203,15 @@ func (l *ClientLimit) clusterUse() (leases.QuotaUse, Capacity) {
 	c := l.Capacity(len(l.here))
 	used := len(l.here) + c.Elsewhere
 	if c.Limit > 0 && used >= c.Limit {
-		l.fullUntil, l.full, l.fullUsed = time.Now().Add(fullPeriod), c, used
+		l.fullUntil = time.Now().Add(fullPeriod)
+		l.full = c
+		l.fullUsed = used
 	} else if time.Now().Before(l.fullUntil) {
-		c.Limit, c.Lowered, used = l.full.Limit, l.full.Lowered, l.fullUsed
+		c.Limit = l.full.Limit
+		c.Lowered = l.full.Lowered
+		used = l.fullUsed
 	}
+
 	flag := c.flag("--max-clients if it is set, or else the members' CPUs")
 	return leases.QuotaUse{Resource: leases.QuotaClients, Used: used, Limit: c.Limit, Flag: flag}, c
 }

@@ -37,9 +37,11 @@ func (b *cpuBudget) owed() time.Duration {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if elapsed := time.Since(b.lastAt); elapsed >= quantum { // used is a system call
-		used, rate := b.used(), busyLevel*b.cpus()
+		used := b.used()
+		rate := busyLevel * b.cpus()
 		b.debt = min(max(b.debt+time.Duration(float64(used-b.lastUsed)/rate)-elapsed, -cpuWindow), cpuWindow)
-		b.lastAt, b.lastUsed = b.lastAt.Add(elapsed), used
+		b.lastAt = b.lastAt.Add(elapsed)
+		b.lastUsed = used
 	}
 	return max(b.debt, 0)
 }

@@ -70,16 +70,22 @@ func (m *CPUMonitor) Short() bool { return m.Available() < m.limit }
 // Run updates the estimate until ctx ends, and warns of a sustained shortage once a minute.
 func (m *CPUMonitor) Run(ctx context.Context) {
 	log := logqueue.Throttle(m.log, 1, time.Minute, nil)
-	lastAt, lastUsed, lastWaited := time.Now(), m.used(), m.waited()
+	lastAt := time.Now()
+	lastUsed := m.used()
+	lastWaited := m.waited()
 	for {
 		select {
 		case <-time.After(sampleInterval):
 		case <-ctx.Done():
 			return
 		}
-		at, used, waited := time.Now(), m.used(), m.waited()
+		at := time.Now()
+		used := m.used()
+		waited := m.waited()
 		m.record(at.Sub(lastAt), used-lastUsed, waited-lastWaited)
-		lastAt, lastUsed, lastWaited = at, used, waited
+		lastAt = at
+		lastUsed = used
+		lastWaited = waited
 		if cpus := m.Available(); cpus < m.limit {
 			log.Warn("short of CPU; give the member a higher CPU request or priority, or let another member lead",
 				"cpus", fmt.Sprintf("%.2f", cpus), "cpu_limit", m.limit)
@@ -90,16 +96,19 @@ func (m *CPUMonitor) Run(ctx context.Context) {
 func (m *CPUMonitor) record(elapsed, used, waited time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	cpus, threshold := m.limit, max(elapsed, starvedRatio*used)
+	cpus := m.limit
+	threshold := max(elapsed, starvedRatio*used)
 	if waited >= threshold {
 		m.relaxed = min(m.relaxed+relaxedPerSample, maxRelaxed)
 	} else if m.relaxed > 0 { // the member has shed load, which must not look like the end of the shortage
-		m.relaxed, threshold = m.relaxed-1, threshold/2
+		m.relaxed = m.relaxed - 1
+		threshold = threshold / 2
 	}
 	if waited >= threshold {
 		estimate := starvedValue * used.Seconds() / min(elapsed, waited/saturatedThreads).Seconds()
 		cpus = min(cpus, max(minCPUEstimate, estimate))
 	}
+
 	copy(m.samples[1:], m.samples[:])
 	m.samples[0] = cpus
 	sorted := m.samples

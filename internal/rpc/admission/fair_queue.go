@@ -56,17 +56,20 @@ func (q *fairQueue) join(p place) (f *flow, done func(used time.Duration)) {
 	carried := &q.carried[maphash.Comparable(q.seed, p)%queueBuckets]
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if f = q.flows[p]; f == nil {
+	f = q.flows[p]
+	if f == nil {
 		f = &flow{first: semaphore.NewWeighted(1)}
 		f.used.Store(*carried)
 		q.flows[p], *carried = f, 0
 	}
+
 	f.calls++
 	return f, func(used time.Duration) {
 		q.mu.Lock()
 		defer q.mu.Unlock()
 		f.used.Add(int64(used))
-		if f.calls--; f.calls == 0 {
+		f.calls--
+		if f.calls == 0 {
 			*carried = f.used.Load()
 			delete(q.flows, p)
 		}
@@ -103,6 +106,7 @@ func (q *fairQueue) enter(ctx context.Context, p place) (leave func(), err error
 		backlogDone(0)
 		return nil, err
 	}
+
 	start := time.Now()
 	leave = sync.OnceFunc(func() {
 		used := time.Since(start)

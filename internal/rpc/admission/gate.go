@@ -173,7 +173,9 @@ func Authenticated(local net.Addr, quota *leases.Quota) {
 	if !ok || a.conn.authenticated.Load() {
 		return
 	}
-	c, g := a.conn, a.conn.gate
+
+	c := a.conn
+	g := a.conn.gate
 	c.rule.CompareAndSwap(nil, quota)
 	c.endAnonymous(nil) // even beyond its quota
 	c.turn.end()
@@ -195,15 +197,19 @@ func Verified(local net.Addr, chains [][]*x509.Certificate) error {
 	if !ok || len(chains) == 0 {
 		return nil
 	}
-	c, g := a.conn, a.conn.gate
+
+	c := a.conn
+	g := a.conn.gate
 	quota, known := g.Certified(chains)
 	if known {
 		Authenticated(local, quota)
 	}
+
 	g.mu.Lock()
 	if !c.closed.Load() {
 		g.certs[c] = chains[0][0] // before the check, or a concurrent CloseRevoked could miss it
 	}
+
 	g.mu.Unlock()
 	if err := g.checkRevoked(chains[0][0]); err != nil {
 		c.Close()
@@ -249,7 +255,8 @@ func (g *Gate) add(c *gatedConn) (evict []*gatedConn) {
 // connections with one group's tickets go last, up to a quarter of the limit.
 func (g *Gate) evictionOrder() []*gatedConn {
 	conns := slices.SortedFunc(maps.Keys(g.pending), func(a, b *gatedConn) int { return b.opened.Compare(a.opened) })
-	count, rank := map[string]int{}, make(map[*gatedConn]int, len(conns))
+	count := map[string]int{}
+	rank := make(map[*gatedConn]int, len(conns))
 	for _, c := range conns {
 		source := cmp.Or(c.ticket, c.source)
 		count[source]++
@@ -260,6 +267,7 @@ func (g *Gate) evictionOrder() []*gatedConn {
 			rank[c] += g.limit
 		}
 	}
+
 	slices.SortFunc(conns, func(a, b *gatedConn) int { return cmp.Or(rank[b]-rank[a], a.opened.Compare(b.opened)) })
 	return conns
 }
@@ -274,6 +282,7 @@ func (l gatedListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	c := l.gate.newConn(conn)
 	c.source = sourceOf(conn.RemoteAddr())
 	l.gate.memory.track(c)

@@ -109,14 +109,18 @@ func newHandshakeQueues() handshakeQueues {
 // listeners of one Gate share one queue for handshakes with a reconnect ticket, and one for the rest.
 // Connections must come from HandshakeConn.
 func QueueHandshakes(t *tls.Config) {
-	own, next := sync.OnceValue(newHandshakeQueues), t.GetConfigForClient
+	own := sync.OnceValue(newHandshakeQueues)
+	next := t.GetConfigForClient
 	t.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		conn := hello.Conn.(*throttledConn)
 		conn.handshake, conn.place = hello.Context(), place{source: sourceOf(conn.RemoteAddr())}
 		if a, ok := conn.LocalAddr().(gatedAddr); ok {
 			c := a.conn
-			conn.queues, c.handshake, c.freeReads = c.gate.handshakes, conn.handshake, conn.freeReads
-			if c.turn.end(); c.acceptTicket(hello.SupportedProtos) {
+			conn.queues = c.gate.handshakes
+			c.handshake = conn.handshake
+			c.freeReads = conn.freeReads
+			c.turn.end()
+			if c.acceptTicket(hello.SupportedProtos) {
 				conn.queues, conn.place = c.gate.reconnects, c.place(c.source)
 			} else {
 				conn.place = c.place(noBacklog)
@@ -130,7 +134,8 @@ func QueueHandshakes(t *tls.Config) {
 			stop = reportQueued(conn.Conn)
 		}
 		err := conn.awaitFirstTurn(slices.Contains(hello.SupportedProtos, NoTicket))
-		if stop(); err != nil {
+		stop()
+		if err != nil {
 			if errors.Is(err, ErrBusy) {
 				conn.Conn.Write(busyAlert) // crypto/tls would only report an internal error
 			}
@@ -221,6 +226,7 @@ func (c *throttledConn) awaitFirstTurn(isNew bool) error {
 	if !isNew {
 		return c.awaitTurn(c.queues.hello)
 	}
+
 	ctx, cancel := context.WithTimeout(c.handshake, maxNewWait)
 	defer cancel()
 	p := c.place
@@ -242,7 +248,8 @@ func (c *throttledConn) holdTurn(leave func(), err error) error {
 	if err != nil {
 		return err
 	}
-	if c.turn.leave.Store(&leave); c.handshake.Err() != nil { // it timed out meanwhile
+	c.turn.leave.Store(&leave)
+	if c.handshake.Err() != nil { // it timed out meanwhile
 		c.turn.end()
 	}
 	return c.handshake.Err()

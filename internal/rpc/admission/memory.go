@@ -71,19 +71,24 @@ func (m *memoryGuard) forget(c *gatedConn) {
 
 // count records that c has received n bytes. It returns the connections to close, and their rule.
 func (m *memoryGuard) count(c *gatedConn, n int64) (heavy []*gatedConn, rule *leases.Quota) {
-	if rule = c.countedAs(); rule == nil || m.limit == 0 {
+	rule = c.countedAs()
+	if rule == nil || m.limit == 0 {
 		return nil, nil
 	}
+
 	c.received.Add(n)
 	due := m.total.Add(n)%memoryCheckEvery < n
 	if !due && !m.counting.Load() {
 		return nil, nil
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.sent[rule] += n; !due || !m.check(n) {
+	m.sent[rule] += n
+	if !due || !m.check(n) {
 		return nil, nil
 	}
+
 	for other, sent := range m.sent {
 		if sent > m.sent[rule] {
 			rule = other
@@ -92,6 +97,7 @@ func (m *memoryGuard) count(c *gatedConn, n int64) (heavy []*gatedConn, rule *le
 	if uint64(m.sent[rule]) < m.limit/heavyRulePart {
 		return nil, nil
 	}
+
 	delete(m.sent, rule)
 	for other := range m.conns {
 		if other.countedAs() == rule && other.received.Load() >= lightConn {
@@ -105,7 +111,8 @@ func (m *memoryGuard) count(c *gatedConn, n int64) (heavy []*gatedConn, rule *le
 // allows another 32nd of the limit each time. The caller must hold mu.
 func (m *memoryGuard) check(n int64) bool {
 	live := m.live()
-	if m.counting.Store(live > m.limit/4*countQuarters); live <= m.limit/4*countQuarters {
+	m.counting.Store(live > m.limit/4*countQuarters)
+	if live <= m.limit/4*countQuarters {
 		clear(m.sent)
 	}
 	m.excess += uint64(max(n, memoryCheckEvery))
@@ -132,15 +139,19 @@ func AwaitResponse(ctx context.Context, local net.Addr, n int) error {
 	if !ok || n < largeResponse || a.conn.gate.memory.limit == 0 {
 		return nil
 	}
-	m, rule := &a.conn.gate.memory, a.conn.countedAs()
+
+	m := &a.conn.gate.memory
+	rule := a.conn.countedAs()
 	if rule == nil {
 		return nil
 	}
+
 	stored, _ := m.turns.LoadOrStore(rule, semaphore.NewWeighted(1))
 	turn := stored.(*semaphore.Weighted)
 	if err := turn.Acquire(ctx, 1); err != nil {
 		return err
 	}
+
 	time.AfterFunc(responsePeriod*time.Duration(n)/time.Duration(m.limit), func() { turn.Release(1) })
 	CountResponse(local, n) // the encoded copy
 	return nil
@@ -153,10 +164,13 @@ func CountHeld(local net.Addr, n int) (release func()) {
 	if !ok || a.conn.gate.memory.limit == 0 || a.conn.countedAs() == nil {
 		return func() {}
 	}
-	m, rule := &a.conn.gate.memory, a.conn.countedAs()
+
+	m := &a.conn.gate.memory
+	rule := a.conn.countedAs()
 	a.conn.limitMemory(n)
 	return func() {
-		if a.conn.received.Add(-int64(n)); m.counting.Load() {
+		a.conn.received.Add(-int64(n))
+		if m.counting.Load() {
 			m.mu.Lock()
 			defer m.mu.Unlock()
 			m.sent[rule] = max(0, m.sent[rule]-int64(n))

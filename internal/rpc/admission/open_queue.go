@@ -74,6 +74,7 @@ func (q *OpenQueue) Wait(ctx context.Context, domain string, open func(context.C
 	if domain != "" {
 		t = &q.turns[1+crc32.ChecksumIEEE([]byte(domain))%uint32(len(q.turns)-1)]
 	}
+
 	for {
 		arrived := time.Now()
 		select {
@@ -134,6 +135,7 @@ func (b queuedBackend) Open(
 	if err = open(ctx); !NotServed(err) || b.queue.MayReject() {
 		return s, err
 	}
+
 	ctx, cancel := context.WithTimeoutCause(ctx, maxHold, err)
 	defer cancel()
 	err = b.queue.Wait(ctx, domain, open)

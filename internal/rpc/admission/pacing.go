@@ -68,6 +68,7 @@ func (c *pacedConn) Read(p []byte) (int, error) {
 			c.delayCall()
 		}
 	}
+
 	n, err := c.in.Read(p[:min(len(p), c.left)])
 	c.left -= n
 	return n, err
@@ -106,7 +107,9 @@ func (f *failureCount) add(n int64, resume func()) (excess int64) {
 	defer f.mu.Unlock()
 	now := time.Now().Unix()
 	left := max(0, f.n-ownFailures*max(0, now-f.second))
-	if f.n, f.second = min(max(0, left+n), maxCarriedFailures), now; resume != nil {
+	f.n = min(max(0, left+n), maxCarriedFailures)
+	f.second = now
+	if resume != nil {
 		f.resume = resume
 	}
 	if f.n <= ownFailures && f.resume != nil {
@@ -121,7 +124,8 @@ func (f *failureCount) add(n int64, resume func()) (excess int64) {
 // the connection's failures beyond its allowance.
 func AddFailures(local net.Addr, n int64) (q *leases.Quota, excess int64) {
 	if a, ok := local.(gatedAddr); ok {
-		if q = a.conn.rule.Load(); q != nil {
+		q = a.conn.rule.Load()
+		if q != nil {
 			q.Failures.Add(time.Now(), n)
 			return q, a.conn.failures.add(n, nil)
 		}

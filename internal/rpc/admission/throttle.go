@@ -18,7 +18,8 @@ func (c *gatedConn) Read(p []byte) (int, error) {
 	c.limitMemory(n)
 	free := c.handshake != nil && c.handshake.Err() == nil
 	if !free && c.freeReads > 0 {
-		free, c.freeReads = true, c.freeReads-1
+		free = true
+		c.freeReads = c.freeReads - 1
 	}
 	if n > 0 && !free && c.anonymous.Err() == nil {
 		if err := c.awaitTurn(&c.turn, c.source); err != nil {

@@ -87,10 +87,12 @@ func (c *gatedConn) acceptTicket(protos []string) bool {
 	if i < 0 {
 		return false
 	}
+
 	parts := ticketFormat.FindStringSubmatch(protos[i])
 	if parts == nil || !hmac.Equal([]byte(protos[i]), []byte(c.gate.sign(parts[1]))) {
 		return false
 	}
+
 	c.gate.mu.Lock()
 	defer c.gate.mu.Unlock()
 	c.ticket = parts[1]

@@ -52,6 +52,7 @@ func callDirect[Req, Resp any](
 		}
 		return resp, err
 	}
+
 	info := &grpc.UnaryServerInfo{Server: c.cluster, FullMethod: method}
 	resp, err := c.intercept(ctx, r, info, func(ctx context.Context, r any) (any, error) {
 		return server.ServeDirect(ctx, method, r, handle)

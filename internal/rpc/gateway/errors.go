@@ -58,14 +58,18 @@ func errorBody(s *coorddv1.Status) []byte {
 			NextStep string          `json:"next_step,omitempty"`
 		} `json:"error"`
 	}
+
 	body.Error.Code = strings.TrimPrefix(s.Code.String(), "CODE_")
-	body.Error.Message, body.Error.Cause, body.Error.NextStep = s.Reason, s.Cause, s.NextStep
+	body.Error.Message = s.Reason
+	body.Error.Cause = s.Cause
+	body.Error.NextStep = s.NextStep
 	body.Error.Details = json.RawMessage("{}")
 	if d := wire.Details(s); d != nil {
 		if b, err := marshal(d); err == nil {
 			body.Error.Details = b
 		}
 	}
+
 	var out bytes.Buffer
 	e := json.NewEncoder(&out)
 	e.SetEscapeHTML(false)

@@ -33,11 +33,13 @@ func (e events) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		reject(w, http.StatusBadRequest, err)
 		return
 	}
+
 	stream, err := e.topics.Subscribe(r.Context(), request)
 	if err != nil {
 		writeStatus(w, toStatus(status.Convert(canceledError(r.Context(), http.MethodGet, err))))
 		return
 	}
+
 	w.Header().Set("Content-Type", typeEvents)
 	w.WriteHeader(http.StatusOK)
 	control := http.NewResponseController(w)
@@ -76,7 +78,8 @@ func subscription(r *http.Request) (*coorddv1.SubscribeRequest, error) {
 
 // writeEvent writes one event. A subscription's first response has only a position.
 func writeEvent(w io.Writer, m *coorddv1.SubscribeResponse) error {
-	kind, data := "begin", json.RawMessage("{}")
+	kind := "begin"
+	data := json.RawMessage("{}")
 	var err error
 	switch {
 	case m.Message != nil:
@@ -89,10 +92,12 @@ func writeEvent(w io.Writer, m *coorddv1.SubscribeResponse) error {
 	if err != nil {
 		return err
 	}
+
 	id := ""
 	if m.Position != "" {
 		id = "id: " + m.Position + "\n"
 	}
+
 	_, err = fmt.Fprintf(w, "%sevent: %s\ndata: %s\n\n", id, kind, data)
 	return err
 }

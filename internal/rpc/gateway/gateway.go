@@ -121,9 +121,12 @@ func New(cfg Config) (*Server, error) {
 	if cfg.TLS != nil {
 		// HTTP/1.1 only: on a shared HTTP/2 connection, waiting acquires could delay a renewal.
 		t := cfg.Authorizer.ServerTLS(cfg.TLS)
-		t.MinVersion, t.ClientAuth, t.NextProtos = tls.VersionTLS13, tls.VerifyClientCertIfGiven, []string{"http/1.1"}
+		t.MinVersion = tls.VersionTLS13
+		t.ClientAuth = tls.VerifyClientCertIfGiven
+		t.NextProtos = []string{"http/1.1"}
 		s.cfg.Listener = admission.NewTLSListener(cfg.Listener, t)
 	}
+
 	s.cfg.Listener = headerListener{s.cfg.Listener, s.http.ErrorLog}
 
 	return s, nil
@@ -134,6 +137,7 @@ func newServer(cfg Config) (*Server, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
+
 	s := &Server{cfg: cfg, pipe: bufconn.Listen(pipeSize), closed: make(chan struct{})}
 	s.streams, s.endStreams = context.WithCancelCause(context.Background())
 	s.calls, s.endCalls = context.WithCancelCause(context.Background())
@@ -150,6 +154,7 @@ func newServer(cfg Config) (*Server, error) {
 	if cfg.Runs != nil {
 		coorddv1.RegisterRunsServer(s.grpc, cfg.Runs)
 	}
+
 	var err error
 	if s.conn, err = s.dial(); err != nil {
 		return nil, err
@@ -158,6 +163,7 @@ func newServer(cfg Config) (*Server, error) {
 		s.conn.Close()
 		return nil, err
 	}
+
 	s.http = &http.Server{
 		Handler:                      http.HandlerFunc(s.serve),
 		DisableGeneralOptionsHandler: true,
@@ -217,6 +223,7 @@ func (s *Server) Close(ctx context.Context) error {
 			s.close()
 		}()
 	})
+
 	select {
 	case <-s.closed:
 		return nil

@@ -39,6 +39,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	if r.TLS != nil && admission.Verified(local, r.TLS.VerifiedChains) != nil {
 		return // revoked since the handshake, so the connection is closed
 	}
+
 	ctx, leave, err := admission.AwaitTurn(ctx, local)
 	if err != nil {
 		return
@@ -77,12 +78,14 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 		}
 		defer leave()
 	}
+
 	resp := &response{w, control, cancel, ctx}
 	route, body, status, err := s.checkRequest(w, r)
 	if err != nil {
 		reject(resp, status, err)
 		return
 	}
+
 	control.SetReadDeadline(time.Time{}) // further reads only detect a disconnect
 	stop := context.AfterFunc(route.ctx, func() { cancel(server.ErrClosing) })
 	defer stop()
@@ -110,6 +113,7 @@ func (rt route) dispatch(ctx context.Context, resp *response, r *http.Request, b
 		ctx, stop = context.WithTimeout(ctx, wait)
 		defer stop()
 	}
+
 	r = r.WithContext(ctx)
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	if rt.events != nil && wantsEvents(r.Header) {
@@ -119,6 +123,7 @@ func (rt route) dispatch(ctx context.Context, resp *response, r *http.Request, b
 	if !rt.page {
 		r.Header = http.Header{} // keep grpc-gateway from reading timeouts, methods and metadata
 	}
+
 	rt.handler.ServeHTTP(resp, r)
 }
 
@@ -135,6 +140,7 @@ func (s *Server) checkCluster(w http.ResponseWriter, r *http.Request) error {
 	if r.Header[header] == nil {
 		return nil
 	}
+
 	text := r.Header.Get(header)
 	switch want, err := leases.ParseID(text); {
 	case err != nil || want.IsZero():
@@ -163,6 +169,7 @@ func (s *Server) checkRequest(w http.ResponseWriter, r *http.Request) (rt route,
 		return rt, nil, http.StatusForbidden, invalid("host", r.Host,
 			"localhost or a loopback address, because the gateway listens on loopback")
 	}
+
 	rt, ok := s.routes[r.URL.Path]
 	if !ok {
 		want := "a path listed in /v1/openapi.json"
@@ -184,6 +191,7 @@ func (s *Server) checkRequest(w http.ResponseWriter, r *http.Request) (rt route,
 		}
 		return rt, nil, 0, nil
 	}
+
 	body, status, err = readBody(w, r, rt.body)
 	return rt, body, status, err
 }
@@ -194,6 +202,7 @@ func checkQuery(query string, rt route) error {
 	if err != nil {
 		return invalid("query", query, fmt.Sprintf("name=value pairs, percent-encoded (%v)", err))
 	}
+
 	for name, all := range values {
 		switch {
 		case !slices.Contains(rt.query, name):
@@ -217,6 +226,7 @@ func readBody(w http.ResponseWriter, r *http.Request, limit int64) (body []byte,
 	if kind, _, err := mime.ParseMediaType(r.Header.Get("Content-Type")); err != nil || kind != typeJSON {
 		return nil, http.StatusUnsupportedMediaType, invalid("content-type", r.Header.Get("Content-Type"), typeJSON)
 	}
+
 	body, err = io.ReadAll(http.MaxBytesReader(w, r.Body, limit))
 	var tooLong *http.MaxBytesError
 	switch {

@@ -41,10 +41,12 @@ func (s *Server) newRoutes() (map[string]route, error) {
 	page := func(h http.Handler) route {
 		return route{method: http.MethodGet, ctx: s.calls, page: true, public: true, handler: h}
 	}
+
 	routes := map[string]route{
 		"/healthz": page(http.HandlerFunc(s.health)),
 		"/readyz":  page(checkHandler("ready", s.cfg.Ready)),
 	}
+
 	for name, check := range s.cfg.Health {
 		routes["/healthz/"+name] = page(checkHandler(name, check))
 	}
@@ -56,10 +58,12 @@ func (s *Server) newRoutes() (map[string]route, error) {
 	if s.cfg.MonitorOnly {
 		return routes, nil
 	}
+
 	routes["/v1/openapi.json"] = page(http.HandlerFunc(serveOpenAPI))
 	for path, handler := range ui.Routes() {
 		routes[path] = page(handler)
 	}
+
 	mux := runtime.NewServeMux(
 		runtime.WithMarshalerOption(runtime.MIMEWildcard, codec{}),
 		runtime.WithMetadata(func(ctx context.Context, _ *http.Request) metadata.MD {
@@ -78,6 +82,7 @@ func (s *Server) newRoutes() (map[string]route, error) {
 		checkpointClient{coorddv1.NewCheckpointsClient(s.conn)}); err != nil {
 		return nil, err
 	}
+
 	topics := topicClient{coorddv1.NewTopicsClient(s.conn)}
 	if err := gatewayv1.RegisterTopicsHandlerClient(context.Background(), mux, topics); err != nil {
 		return nil, err
@@ -86,6 +91,7 @@ func (s *Server) newRoutes() (map[string]route, error) {
 		coorddv1.NewRunsClient(s.conn)); err != nil {
 		return nil, err
 	}
+
 	var doc struct {
 		Paths map[string]map[string]struct {
 			Responses  map[string]struct{ Content map[string]any }
@@ -95,6 +101,7 @@ func (s *Server) newRoutes() (map[string]route, error) {
 	if err := json.Unmarshal(openAPI, &doc); err != nil {
 		return nil, fmt.Errorf("parse the OpenAPI file: %w", err)
 	}
+
 	for path, ops := range doc.Paths {
 		for method, op := range ops {
 			r := route{

@@ -126,6 +126,7 @@ func DialRaft(ctx context.Context, dial DialFunc, addr string, t *tls.Config, h 
 	if err != nil {
 		return nil, fmt.Errorf("raft connection to %s: %w", addr, err)
 	}
+
 	// Interrupt blocked I/O when ctx is done.
 	stop := context.AfterFunc(ctx, func() { conn.SetDeadline(time.Unix(1, 0)) })
 	err = sendHello(conn, t == nil, h)
@@ -144,6 +145,7 @@ func sendHello(conn net.Conn, plaintext bool, h Hello) error {
 	if err != nil {
 		return err
 	}
+
 	var b []byte
 	if plaintext {
 		b = append(b, raftPreface...)
@@ -151,6 +153,7 @@ func sendHello(conn net.Conn, plaintext bool, h Hello) error {
 	if _, err := conn.Write(appendFrame(b, body)); err != nil {
 		return err
 	}
+
 	err = readResponse(conn)
 	if errors.Is(err, io.EOF) {
 		return fmt.Errorf("the server closed the connection after the handshake and may not support %s: %w",
@@ -171,6 +174,7 @@ func (c *dialedConn) Read(p []byte) (int, error) {
 	if c.checked.Load() || n == 0 && err == nil {
 		return n, err
 	}
+
 	c.checked.Store(true)
 	switch {
 	// A valid first frame starts with a length whose high byte is too small to look like an alert.
@@ -191,6 +195,7 @@ func explain(err error) error {
 		rejected  *tls.CertificateVerificationError
 		op        *net.OpError
 	)
+
 	switch {
 	case errors.As(err, &notTLS):
 		return ErrPlaintext

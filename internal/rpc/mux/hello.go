@@ -39,10 +39,12 @@ func readFrame(r io.Reader, limit int) ([]byte, error) {
 	if _, err := io.ReadFull(r, head[:]); err != nil {
 		return nil, err
 	}
+
 	n := int(binary.BigEndian.Uint16(head[:]))
 	if n > limit {
 		return nil, fmt.Errorf("frame of %d bytes exceeds the limit of %d", n, limit)
 	}
+
 	body := make([]byte, n)
 	if _, err := io.ReadFull(r, body); err != nil {
 		return nil, fmt.Errorf("frame of %d bytes is truncated: %w", n, err)
@@ -67,6 +69,7 @@ func decodeHello(b []byte) (Hello, error) {
 	if len(b) < len(h.Cluster)+len(h.Group) {
 		return Hello{}, short
 	}
+
 	b = b[copy(h.Cluster[:], b):]
 	b = b[copy(h.Group[:], b):]
 	for _, id := range []*string{&h.To, &h.From} {

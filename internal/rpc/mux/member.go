@@ -18,6 +18,7 @@ func VerifyMember(chains [][]*x509.Certificate) error {
 	if len(chains) == 0 {
 		return errors.New("not a member certificate: it was not verified")
 	}
+
 	leaf := chains[0][0]
 	if !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageServerAuth) {
 		return errors.New("not a member certificate: it lacks the extended key usage serverAuth")
@@ -28,6 +29,7 @@ func VerifyMember(chains [][]*x509.Certificate) error {
 	if !slices.ContainsFunc(leaf.URIs, func(u *url.URL) bool { return *u == *MemberURI() }) {
 		return fmt.Errorf("not a member certificate: its subjectAltName lacks the URI %s", MemberURI())
 	}
+
 	// The handshake checks the issuers of a caller's certificate only for clientAuth.
 	for _, chain := range chains {
 		if !slices.ContainsFunc(chain[1:], forbidsServerAuth) {

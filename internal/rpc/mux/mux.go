@@ -132,6 +132,7 @@ func (m *Mux) stop() error {
 		m.mu.Unlock()
 		return nil
 	}
+
 	m.closed = true
 	close(m.done)
 	conns := m.conns
@@ -198,6 +199,7 @@ func (m *Mux) open(conn net.Conn) {
 		conn.Close()
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), acceptTimeout)
 	defer cancel()
 	conn.SetDeadline(time.Now().Add(acceptTimeout))
@@ -238,6 +240,7 @@ func (m *Mux) openTLS(ctx context.Context, conn net.Conn) {
 		m.reject(conn)
 		return
 	}
+
 	switch proto := tc.ConnectionState().NegotiatedProtocol; proto {
 	case ProtoGRPC:
 		m.toGRPC(ctx, conn, tlsConn{tc, conn})
@@ -324,6 +327,7 @@ func (m *Mux) toRaft(ctx context.Context, raw, conn net.Conn) {
 		m.reject(raw)
 		return
 	}
+
 	raw.SetDeadline(time.Time{})
 	admission.Authenticated(raw.LocalAddr(), nil)
 	if !m.raft.deliver(ctx, &trackedConn{Conn: conn, raw: raw, mux: m, from: hello.From}) {

@@ -68,6 +68,7 @@ func (v *serverVerifier) buildChains(presented []*x509.Certificate) ([][]*x509.C
 	if v.config.Time != nil {
 		opts.CurrentTime = v.config.Time()
 	}
+
 	for _, cert := range presented[1:] {
 		opts.Intermediates.AddCert(cert)
 	}

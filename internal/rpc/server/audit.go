@@ -66,13 +66,15 @@ func AuditJobs(record func(runs.JobControl), gateway bool) grpc.ServerOption {
 			return resp, err
 		}
 		if caller := callOf(ctx); caller.Caller != nil {
-			c.Subject, c.Remote = caller.Subject, caller.remote
+			c.Subject = caller.Subject
+			c.Remote = caller.remote
 		} else if gateway { // it drops the client's own headers
 			c.Remote = strings.Join(metadata.ValueFromIncomingContext(ctx, "x-forwarded-for"), "")
 		} else if p, ok := peer.FromContext(ctx); ok {
 			c.Remote = p.Addr.String()
 		}
-		c.Detail, c.Failed = fmt.Sprintf("%.*s", runs.MaxReason, c.Detail), err != nil
+		c.Detail = fmt.Sprintf("%.*s", runs.MaxReason, c.Detail)
+		c.Failed = err != nil
 		record(c)
 		return resp, err
 	})

@@ -171,11 +171,14 @@ func (a *Authorizer) admit(ctx context.Context, method string, trusted bool) (_ 
 	if callOf(ctx).Caller != nil {
 		return ctx, nil
 	}
+
 	c := call{authorizer: a, method: path.Base(method)}
 	var local net.Addr
 	if p, ok := peer.FromContext(ctx); ok {
-		c.remote, local = p.Addr.String(), p.LocalAddr
+		c.remote = p.Addr.String()
+		local = p.LocalAddr
 	}
+
 	ctx, leave, err := admission.AwaitTurn(ctx, local)
 	if err != nil {
 		return nil, &leases.UnavailableError{Reason: "the connection was closed"}
@@ -189,6 +192,7 @@ func (a *Authorizer) admit(ctx context.Context, method string, trusted bool) (_ 
 		}
 		return ctx, nil
 	}
+
 	onBehalf := metadata.ValueFromIncomingContext(ctx, wire.CallerHeader)
 	if !trusted || len(onBehalf) != 2 {
 		authorization := strings.Join(metadata.ValueFromIncomingContext(ctx, "authorization"), ",")
@@ -197,12 +201,16 @@ func (a *Authorizer) admit(ctx context.Context, method string, trusted bool) (_ 
 		}
 	}
 	if len(onBehalf) == 2 && c.IsMember() {
-		c.Caller, c.remote, c.forwarded = a.policy.Assume(onBehalf[0]), onBehalf[1], !trusted
+		c.Caller = a.policy.Assume(onBehalf[0])
+		c.remote = onBehalf[1]
+		c.forwarded = !trusted
 	}
 	if c.Known() {
 		admission.Authenticated(local, c.quota())
 	}
-	if c.local = local; trusted {
+
+	c.local = local
+	if trusted {
 		conn, _ := a.httpConns.Load(c.remote)
 		c.local, _ = conn.(net.Addr)
 	}
@@ -241,6 +249,7 @@ func (a *Authorizer) AuthenticateHTTP(
 	if a == nil {
 		return ctx, func() {}, nil
 	}
+
 	c, err := a.authenticate(ctx, path, remote, authorization, chains)
 	if err == nil {
 		err = c.requireKnown()
@@ -248,6 +257,7 @@ func (a *Authorizer) AuthenticateHTTP(
 	if err != nil {
 		return nil, nil, err
 	}
+
 	c.local, _ = ctx.Value(http.LocalAddrContextKey).(net.Addr)
 	a.httpConns.Store(remote, c.local)
 	ctx, cancel := c.Limit(c.context(ctx))
@@ -278,6 +288,7 @@ func (a *Authorizer) options(trusted bool) []grpc.ServerOption {
 	if a == nil {
 		return nil
 	}
+
 	unary := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 		ctx, err := a.admit(ctx, info.FullMethod, trusted)
 		switch {
@@ -290,6 +301,7 @@ func (a *Authorizer) options(trusted bool) []grpc.ServerOption {
 		resp, err := c.serveUnary(ctx, info.FullMethod, req, handle)
 		return resp, cmp.Or(err, c.countResponse(ctx, resp))
 	}
+
 	stream := func(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 		ctx, err := a.admit(stream.Context(), info.FullMethod, trusted)
 		switch {
@@ -343,6 +355,7 @@ func (r admittingRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 			return resp, err
 		}
 	}
+
 	r.Server.RegisterService(&wrapped, impl)
 }
 
@@ -369,10 +382,12 @@ func (c call) serveUnary(ctx context.Context, method string, req any, handle grp
 		}
 		defer leave()
 	}
+
 	resp, err := handle(ctx, req)
 	if isAdminCall(method, req) {
 		LogAdmin(c.authorizer.log, c.Subject, c.remote, method, req, err)
 	}
+
 	c.filter(resp)
 	return resp, err
 }

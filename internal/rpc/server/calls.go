@@ -57,6 +57,7 @@ func (ss *serverStream) dispatch(msg *coorddv1.SessionRequest) error {
 				wire.MaxCalls),
 		}
 	}
+
 	entries := len(msg.Calls)
 	for _, call := range msg.Calls {
 		entries += len(call.GetRenew().GetLeases()) + len(call.GetReclaim().GetLeases())
@@ -69,6 +70,7 @@ func (ss *serverStream) dispatch(msg *coorddv1.SessionRequest) error {
 		last := msg.Calls[n-1]
 		ss.client.Touch(last.GetRelease() == nil && last.GetWithdraw() == nil && last.GetTransfer() == nil)
 	}
+
 	for _, call := range msg.Calls {
 		if call.Id <= ss.lastID {
 			return &leases.InvalidError{
@@ -96,7 +98,8 @@ func (ss *serverStream) authorize(call *coorddv1.Call) error {
 	case *coorddv1.Call_Renew, *coorddv1.Call_Reclaim, nil:
 		return nil
 	case *coorddv1.Call_Acquire:
-		if name = x.Acquire.GetName(); ss.overQuota != nil {
+		name = x.Acquire.GetName()
+		if ss.overQuota != nil {
 			return ss.overQuota
 		}
 	case *coorddv1.Call_Withdraw:
@@ -115,19 +118,24 @@ func permitted[T any](c call, batch []T, name func(T) string, send func([]T) ([]
 	if len(batch) == 0 || c.May(auth.Acquire, "") {
 		return send(batch)
 	}
-	results, allowed := make([]error, len(batch)), make([]T, 0, len(batch))
+
+	results := make([]error, len(batch))
+	allowed := make([]T, 0, len(batch))
 	for i, lease := range batch {
-		if results[i] = c.require(auth.Acquire, name(lease)); results[i] == nil {
+		results[i] = c.require(auth.Acquire, name(lease))
+		if results[i] == nil {
 			allowed = append(allowed, lease)
 		}
 	}
 	if len(allowed) == 0 {
 		return results, nil
 	}
+
 	sent, err := send(allowed)
 	if err != nil || len(sent) != len(allowed) {
 		return nil, err
 	}
+
 	for i := range results {
 		if results[i] == nil {
 			results[i], sent = sent[0], sent[1:]
@@ -193,14 +201,17 @@ func (ss *serverStream) takeSharedSlot(call *coorddv1.Call) bool {
 		return true
 	default:
 	}
+
 	size := proto.Size(call)
 	if size > 2*leases.MaxName { // no valid call is that large
 		return ss.acquireSlot(ss.quota.Releases)
 	}
+
 	queued := queuedCall{call, admission.CountHeld(ss.caller.local, entryMemory+size)}
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
-	if ss.queued = append(ss.queued, queued); len(ss.queued) == 1 {
+	ss.queued = append(ss.queued, queued)
+	if len(ss.queued) == 1 {
 		ss.running.Go(func() { ss.startQueued(queued) })
 	}
 	return false
@@ -218,10 +229,12 @@ func (ss *serverStream) startQueued(next queuedCall) {
 		next.uncount()
 		ss.mu.Lock()
 		ss.queued[0] = queuedCall{}
-		if ss.queued = ss.queued[1:]; len(ss.queued) > 0 {
+		ss.queued = ss.queued[1:]
+		if len(ss.queued) > 0 {
 			next = ss.queued[0]
 		} else {
-			next, ss.queued = queuedCall{}, nil
+			next = queuedCall{}
+			ss.queued = nil
 		}
 		ss.mu.Unlock()
 	}
@@ -234,6 +247,7 @@ func (ss *serverStream) acquireSlot(slot chan struct{}) bool {
 		return true
 	default:
 	}
+
 	ss.out.hold(false) // only sent replies free their slots
 	ss.out.signal()
 	select {
@@ -267,6 +281,7 @@ func (ss *serverStream) serve(method string, id uint64, slot chan struct{}, f fu
 		ss.freeSharedSlot(slot)
 		return
 	}
+
 	ss.running.Go(func() {
 		defer ss.endCall()
 		defer ss.freeSharedSlot(slot)
@@ -296,6 +311,7 @@ func (ss *serverStream) startAcquire(id uint64, a *coorddv1.Acquire) bool {
 	if ss.async == nil {
 		return false
 	}
+
 	req, err := wire.FromAcquire(a)
 	if err != nil {
 		return false
@@ -340,6 +356,7 @@ func (ss *serverStream) startAsync(
 	if !ss.beginCall() {
 		return false
 	}
+
 	s := &asyncCall{serverStream: ss, slot: slot}
 	s.msg.Id = id
 	defer func() {
@@ -348,7 +365,9 @@ func (ss *serverStream) startAsync(
 			started = true
 		}
 	}()
-	if started = start(s); !started {
+
+	started = start(s)
+	if !started {
 		ss.endCall()
 	}
 	return started

@@ -107,7 +107,10 @@ func (s *checkpointService) GetCheckpoint(
 			ctx, cancel := withResponseMargin(ctx)
 			defer cancel()
 			f, err := s.backend.Get(ctx, k, checkpoints.ReadRequest{Complete: r.Complete, Seen: seen})
-			resp.Checkpoint, resp.Complete, resp.Missing, resp.Lost = wire.ToView(f.View), f.Complete, f.Missing, f.Lost
+			resp.Checkpoint = wire.ToView(f.View)
+			resp.Complete = f.Complete
+			resp.Missing = f.Missing
+			resp.Lost = f.Lost
 			resp.MinToken = uint64(f.MinToken)
 			return err
 		})
@@ -126,6 +129,7 @@ func (s *checkpointService) ListCheckpoints(
 	if l.Limit == 0 {
 		l.Limit = defaultPage
 	}
+
 	err := l.Validate()
 	if err == nil {
 		err = s.read(ctx, func(ctx context.Context) error {
@@ -140,10 +144,12 @@ func (s *checkpointService) ListCheckpoints(
 				for _, l := range page.Entries {
 					resp.Checkpoints = append(resp.Checkpoints, wire.ToListEntry(l))
 				}
-				if l.Limit -= len(page.Entries); l.Limit == 0 && !last {
+				l.Limit -= len(page.Entries)
+				if l.Limit == 0 && !last {
 					page.Next = page.Entries[len(page.Entries)-1].Key
 				}
-				resp.NextLease, resp.NextKey = page.Next.Lease, page.Next.Name
+				resp.NextLease = page.Next.Lease
+				resp.NextKey = page.Next.Name
 				return resp.NextLease != "", err
 			})
 		})

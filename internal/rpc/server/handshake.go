@@ -71,6 +71,7 @@ func fromHandshake(f *peerv1.StreamFrame) (PeerHandshake, error) {
 	if w == nil {
 		return PeerHandshake{}, &leases.InvalidError{Field: "first frame", Value: "no handshake", Want: "a handshake"}
 	}
+
 	o := PeerHandshake{From: w.From, To: w.To, Epoch: w.Epoch, Totals: Totals{w.CheckpointBytes, w.TopicBytes}}
 	var err error
 	if o.Cluster, err = leases.IDFromBytes("cluster", w.Cluster); err != nil {

@@ -88,14 +88,17 @@ func (o *outbox) event(e leases.Event) {
 		o.dropped++
 		return
 	}
+
 	encoded := wire.ToEvent(e)
 	if encoded == nil {
 		return
 	}
+
 	o.events = append(o.events, encoded)
 	if isQueued {
 		o.positions[queued.Attempt] = encoded.GetQueued()
 	}
+
 	o.signal()
 }
 
@@ -115,6 +118,7 @@ func (o *outbox) next() (msg, last *coorddv1.SessionResponse) {
 	if len(o.events)+len(o.replies) == 0 {
 		return nil, o.last
 	}
+
 	msg = &coorddv1.SessionResponse{Replies: make([]*coorddv1.Reply, 0, min(len(o.replies), wire.MaxCalls))}
 	size := 0
 	for size < wire.FullMessage && len(msg.Events) < wire.MaxCalls && len(o.events) > 0 {
@@ -126,6 +130,7 @@ func (o *outbox) next() (msg, last *coorddv1.SessionResponse) {
 		size += proto.Size(e)
 		msg.Events = append(msg.Events, e)
 	}
+
 	for size < wire.FullMessage && len(msg.Replies) < min(wire.MaxCalls, len(o.replies)) {
 		r := o.replies[len(msg.Replies)]
 		<-r.slot
@@ -133,6 +138,7 @@ func (o *outbox) next() (msg, last *coorddv1.SessionResponse) {
 		o.size.Add(-int64(r.size))
 		msg.Replies = append(msg.Replies, r.Reply)
 	}
+
 	o.replies = wire.Dequeue(o.replies, len(msg.Replies))
 	notify(o.reduced)
 	return msg, nil

@@ -68,6 +68,7 @@ func OpenPeerStream(ctx context.Context, conn grpc.ClientConnInterface, local Pe
 	if err := local.Validate(); err != nil {
 		return nil, err
 	}
+
 	ctx, end := context.WithCancelCause(ctx)
 	timer := time.AfterFunc(openTimeout, func() { end(errHandshakeTimeout) })
 	defer timer.Stop()
@@ -76,6 +77,7 @@ func OpenPeerStream(ctx context.Context, conn grpc.ClientConnInterface, local Pe
 	if err != nil {
 		return nil, s.fail(err)
 	}
+
 	_ = stream.Send(local.frame()) // Recv reports any error
 	if s.remote, err = s.readHandshake(); err == nil {
 		err = local.checkResponse(s.remote)
@@ -128,11 +130,13 @@ func (s *PeerStream) readHandshake() (PeerHandshake, error) {
 		frame *peerv1.StreamFrame
 		err   error
 	}
+
 	first := make(chan received, 1)
 	go func() {
 		f, err := s.frames.Recv()
 		first <- received{f, err}
 	}()
+
 	select {
 	case r := <-first:
 		if r.err != nil {
@@ -202,6 +206,7 @@ func (s *PeerStream) send(f *peerv1.StreamFrame) error {
 	if err := s.Err(); err != nil {
 		return err
 	}
+
 	switch err := s.frames.Send(f); err {
 	case nil:
 		return nil
@@ -287,6 +292,7 @@ func (r *reassembler) add(f *peerv1.StreamFragment) (Channel, []byte, error) {
 	if err := c.validate(); err != nil {
 		return 0, nil, err
 	}
+
 	data := f.GetData()
 	if len(data) == 0 || len(data) > maxFragment {
 		return 0, nil, &leases.InvalidError{
@@ -308,6 +314,7 @@ func (r *reassembler) add(f *peerv1.StreamFragment) (Channel, []byte, error) {
 	if f.GetMore() {
 		return c, nil, nil
 	}
+
 	message := r[c]
 	r[c] = nil
 	return c, message, nil

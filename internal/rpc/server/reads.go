@@ -124,6 +124,7 @@ func (s *Service) stream(ctx context.Context, method string, send func(context.C
 	if err != nil {
 		return wire.ToGRPC(err)
 	}
+
 	ctx, done := s.untilClosed(ctx, 0)
 	defer done()
 	ended := make(chan error, 1)

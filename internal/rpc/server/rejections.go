@@ -38,14 +38,17 @@ func serveAdmitted(ctx context.Context, method string, serve func() error) error
 	if err != nil {
 		return wire.ToGRPC(err)
 	}
+
 	admission.AddFailures(local, -1)
 	err = func() error {
 		defer end() // an outer interceptor recovers from panics
 		return serve()
 	}()
+
 	switch status.Code(wire.ToGRPC(err)) {
 	case codes.PermissionDenied, codes.InvalidArgument, codes.ResourceExhausted:
-		if admission.AddFailures(local, 1); DelayRejection(ctx) {
+		admission.AddFailures(local, 1)
+		if DelayRejection(ctx) {
 			admission.AddFailures(local, -1)
 		}
 	default:
@@ -106,7 +109,9 @@ func (ss *serverStream) throttle() error {
 	if !ss.throttled() {
 		return nil
 	}
-	if ss.takePlaces(); !ss.mustPause() {
+
+	ss.takePlaces()
+	if !ss.mustPause() {
 		return nil
 	}
 	if !ss.acquireSlot(ss.pausing) {
@@ -119,6 +124,7 @@ func (ss *serverStream) throttle() error {
 	if err := admission.CheckPausedRoom(ss.quota, ss.maxSessions); err != nil {
 		return &leases.UnavailableError{Reason: err.Error()}
 	}
+
 	ss.quota.Add(leases.CountThrottled, 1)
 	defer ss.quota.Add(leases.CountThrottled, -1)
 	ss.out.hold(false)

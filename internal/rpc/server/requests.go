@@ -35,7 +35,8 @@ func withRequestField(err error) error {
 // retry would get a new session and queue behind its own earlier grant.
 func fromAcquireRequest(r *coorddv1.AcquireRequest) (a unaryAcquire, err error) {
 	id := leases.NewID()
-	a.session, a.generated = leases.NewID(), r.Attempt == ""
+	a.session = leases.NewID()
+	a.generated = r.Attempt == ""
 	if !a.generated {
 		if id, err = wire.ParseID("attempt", r.Attempt); err != nil {
 			return a, err
@@ -46,10 +47,13 @@ func fromAcquireRequest(r *coorddv1.AcquireRequest) (a unaryAcquire, err error) 
 			return a, err
 		}
 	}
+
 	ttl := r.TtlMs
-	if a.ttlSet = ttl != 0; !a.ttlSet {
+	a.ttlSet = ttl != 0
+	if !a.ttlSet {
 		ttl = uint32(leases.DefaultTTL.Milliseconds())
 	}
+
 	a.request, err = wire.FromAcquire(&coorddv1.Acquire{
 		Name: r.Name, Attempt: id[:], TtlMs: ttl, WaitMs: r.WaitMs, Owner: r.Owner, Attributes: r.Attributes,
 	})
@@ -110,6 +114,7 @@ func fromReclaimRequest(r *coorddv1.ReclaimRequest) (leases.ID, leases.ReclaimRe
 	if err := wire.ValidateReclaimEpoch(r.Epoch); err != nil {
 		return session, leases.ReclaimRequest{}, err
 	}
+
 	lease, err := wire.FromReclaimLease(&coorddv1.ReclaimLease{
 		Lease: &coorddv1.LeaseRef{Name: r.Name, Token: r.Token}, TtlMs: r.TtlMs, Owner: r.Owner,
 		Attributes: r.Attributes, AcquiredAtUnixMs: r.AcquiredAtUnixMs,

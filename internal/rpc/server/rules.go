@@ -49,11 +49,13 @@ func (c call) authorize(req any) error {
 	if c.Caller == nil {
 		return nil
 	}
+
 	type (
 		named    interface{ GetName() string }
 		prefixed interface{ GetPrefix() string }
 		ofLease  interface{ GetLease() string }
 	)
+
 	switch r := req.(type) {
 	case *coorddv1.SessionRequest: // serverStream checks each call, so that a denial affects no other
 		return nil

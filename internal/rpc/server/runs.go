@@ -48,7 +48,8 @@ func (s *runService) StartRun(ctx context.Context, r *coorddv1.StartRunRequest) 
 				MaxFailures: r.MaxFailures, AfterFailure: tokens.Token(r.AfterFailure),
 			}
 			run, started, err := s.backend.Start(ctx, h, options)
-			resp.Run, resp.Started = wire.ToRun(run), started
+			resp.Run = wire.ToRun(run)
+			resp.Started = started
 			return err
 		}))
 }
@@ -111,7 +112,8 @@ func (s *runService) ScheduleJob(
 			return err
 		}
 		resp.Job, resp.NowUnixMs = wire.ToJob(job), wire.ToUnixMillis(job.Now)
-		resp.Job.State, resp.Job.Problems = "", nil // they depend on the sites
+		resp.Job.State = ""
+		resp.Job.Problems = nil // they depend on the sites
 		resp.Trigger = wire.ToTrigger(job.Trigger)
 		if r.AtUnixMs == 0 {
 			at = job.Now
@@ -197,7 +199,8 @@ func (s *runService) CancelJob(ctx context.Context, r *coorddv1.CancelJobRequest
 	resp := &coorddv1.CancelJobResponse{}
 	return respond(resp, s.write(ctx, func(ctx context.Context) error {
 		c, err := s.backend.Cancel(ctx, r.Lease)
-		if resp.Stopping, resp.Triggers = c.Stopping, uint32(c.Triggers); c.Run.Key != "" {
+		resp.Stopping, resp.Triggers = c.Stopping, uint32(c.Triggers)
+		if c.Run.Key != "" {
 			resp.Run = wire.ToRun(c.Run)
 		}
 		return err

@@ -92,6 +92,7 @@ func New(cfg Config) *Server {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
+
 	creds := insecure.NewCredentials()
 	var tlsConfig *tls.Config
 	var authorizer *Authorizer
@@ -99,6 +100,7 @@ func New(cfg Config) *Server {
 		creds, authorizer = muxCredentials{}, cmp.Or(cfg.Authorizer, NewAuthorizer(nil, cfg.Log))
 		tlsConfig = authorizer.ServerTLS(cmp.Or(cfg.TLS.Server, new(tls.Config))) // never plaintext
 	}
+
 	peers := peerAuthenticator{plaintext: cfg.TLS == nil, addressOf: cfg.AddressOf}
 	s := &Server{
 		mux: mux.New(mux.Config{
@@ -129,6 +131,7 @@ func New(cfg Config) *Server {
 			}),
 		)...),
 	}
+
 	registrar := admittingRegistrar{s.grpc, authorizer}
 	coorddv1.RegisterCoorddServer(registrar, s.service)
 	if cfg.Checkpoints != nil {
@@ -140,6 +143,7 @@ func New(cfg Config) *Server {
 	if cfg.Runs != nil {
 		coorddv1.RegisterRunsServer(registrar, s.service.Runs(cfg.Runs))
 	}
+
 	peerv1.RegisterPeerServer(registrar, cfg.Peer)
 	if cfg.Admin != nil {
 		adminv1.RegisterAdminServer(registrar, cfg.Admin)
@@ -147,6 +151,7 @@ func New(cfg Config) *Server {
 	if cfg.Drill != nil {
 		drillv1.RegisterDrillServer(registrar, cfg.Drill)
 	}
+
 	healthv1.RegisterHealthServer(registrar, newHealth(s.service.closing, cfg.Health))
 	if cfg.Reflection {
 		reflection.Register(s.grpc)
@@ -181,6 +186,7 @@ func (s *Server) Close(ctx context.Context) error {
 		s.serving.Wait()
 		s.service.running.Wait()
 	}()
+
 	select {
 	case <-ended:
 		return err
@@ -196,12 +202,14 @@ func (s *Server) stop(ctx context.Context) {
 		defer close(graceful)
 		s.grpc.GracefulStop()
 	}()
+
 	select {
 	case <-graceful:
 		return
 	case <-time.After(gracefulTimeout):
 	case <-ctx.Done():
 	}
+
 	s.grpc.Stop()
 	<-graceful
 }

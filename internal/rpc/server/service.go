@@ -88,6 +88,7 @@ func NewService(cfg ServiceConfig) *Service {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
+
 	s := &Service{
 		backend: cfg.Backend, cluster: cfg.Cluster, status: cfg.Status, members: cfg.Members, log: cfg.Log,
 		tryRenew:      cfg.TryRenew,
@@ -98,6 +99,7 @@ func NewService(cfg ServiceConfig) *Service {
 		watches:       make(chan struct{}, cmp.Or(cfg.Limits.Watches, 1024)),
 		opens:         admission.NewOpenQueue(cfg.Recovery),
 	}
+
 	s.closing, s.beginClose = context.WithCancel(context.Background())
 	return s
 }

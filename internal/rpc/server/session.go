@@ -45,7 +45,8 @@ func (s *Service) serveSession(
 	}
 	defer end(nil)
 	c.quota = c.caller.quota()
-	if c.overQuota = c.quota.CheckRoom(leases.CountSessions, s.maxSessions); c.overQuota == nil {
+	c.overQuota = c.quota.CheckRoom(leases.CountSessions, s.maxSessions)
+	if c.overQuota == nil {
 		c.quota.Add(leases.CountSessions, 1)
 		defer c.quota.Add(leases.CountSessions, -1)
 	} else { // it may be a holder that must renew
@@ -55,6 +56,7 @@ func (s *Service) serveSession(
 	if c.throttled() && admission.CheckPausedRoom(c.quota, s.maxSessions) != nil {
 		admission.AwaitRejectionBatch(ctx, c.quota) // or clients would replace the ended sessions at once
 	}
+
 	isNew := metadata.ValueFromIncomingContext(ctx, wire.NewClientHeader) != nil
 	var err error
 	if c.client, err = admission.BeginSession(localAddr(ctx), isNew); err == nil {
@@ -67,6 +69,7 @@ func (s *Service) serveSession(
 	} else {
 		stream.Send(&coorddv1.SessionResponse{Status: wire.ToStatus(err)})
 	}
+
 	// Otherwise a client could replace each session before it must pause.
 	admission.AddFailures(localAddr(ctx), c.out.rejections.Load()/admission.UnaryRejection)
 	if err == errClientClosed {
@@ -131,6 +134,7 @@ func (ss *serverStream) open() error {
 			Field: "first message", Value: "missing Open, or Open with calls", Want: "only an Open",
 		}
 	}
+
 	id, err := leases.IDFromBytes("session", msg.Open.Session)
 	if err != nil {
 		return err
@@ -138,6 +142,7 @@ func (ss *serverStream) open() error {
 	if id.IsZero() {
 		return &leases.InvalidError{Field: "session", Value: "zeros", Want: "16 random bytes"}
 	}
+
 	var pinned leases.ID
 	if len(msg.Open.Cluster) > 0 {
 		if pinned, err = leases.IDFromBytes("cluster", msg.Open.Cluster); err != nil {
@@ -147,11 +152,14 @@ func (ss *serverStream) open() error {
 	if err := leases.ValidateDomain(msg.Open.Domain); msg.Open.Domain != "" && err != nil {
 		return err
 	}
-	if ss.domain = msg.Open.Domain; ss.domain != "" { // opening takes a free domain
+
+	ss.domain = msg.Open.Domain
+	if ss.domain != "" { // opening takes a free domain
 		if err := ss.caller.requirePart(auth.Acquire, msg.Open.Domain+"/"); err != nil {
 			return err
 		}
 	}
+
 	session, err := ss.beginSession(ctx, id, msg.Open.Domain)
 	if err != nil {
 		return err
@@ -160,6 +168,7 @@ func (ss *serverStream) open() error {
 		session.Close()
 		return &leases.WrongClusterError{Want: pinned, Got: got}
 	}
+
 	ss.session = session
 	ss.async, _ = session.(asyncSession)
 	return nil
@@ -171,6 +180,7 @@ func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain s
 			s, err = nil, panicError(ss.log, "Open", p)
 		}
 	}()
+
 	mayQueue := slices.Contains(metadata.ValueFromIncomingContext(ctx, wire.ForwardHeader), wire.ForwardIfBusy)
 	if mayQueue && domain != "" {
 		if ss.opens.MayReject() { // the client's search knows who should take a free domain
@@ -183,6 +193,7 @@ func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain s
 	if WantsForwarding(ctx) {
 		backend = ss.cluster
 	}
+
 	s, err = backend.Open(ctx, id, domain, ss.out.event)
 	if mayQueue && admission.NotServed(err) && (domain != "" || !ss.opens.MayReject()) {
 		_ = ss.stream.SendHeader(nil) // tells the client that the connection works
@@ -193,6 +204,7 @@ func (ss *serverStream) beginSession(ctx context.Context, id leases.ID, domain s
 			return err
 		})
 	}
+
 	switch {
 	case errors.Is(err, leases.ErrClosed):
 		return nil, ErrClosing
@@ -213,12 +225,14 @@ func (ss *serverStream) run() error {
 	if ss.members != nil {
 		opened.Members, opened.Standbys = ss.members()
 	}
+
 	written := make(chan struct{})
 	ss.sendMu.Lock() // for write, whose first message must precede all replies
 	ss.running.Go(func() {
 		defer close(written)
 		ss.write(&coorddv1.SessionResponse{Opened: opened})
 	})
+
 	ss.client.Touch(false)
 	close(ss.opened)
 
@@ -235,6 +249,7 @@ func (ss *serverStream) run() error {
 	case <-ss.ctx.Done():
 		err = context.Cause(ss.ctx)
 	}
+
 	ss.session.Close()
 	ss.end(err)
 	ss.awaitCalls(shutdownTimeout)
@@ -242,6 +257,7 @@ func (ss *serverStream) run() error {
 	if err != errClientClosed {
 		last.Status = wire.ToStatus(err)
 	}
+
 	ss.out.close(last)
 	select {
 	case <-written:
@@ -275,7 +291,8 @@ func (ss *serverStream) beginCall() bool {
 func (ss *serverStream) endCall() {
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
-	if ss.calls--; ss.draining && ss.calls == 0 {
+	ss.calls--
+	if ss.draining && ss.calls == 0 {
 		close(ss.idle)
 	}
 }

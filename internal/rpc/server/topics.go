@@ -32,7 +32,8 @@ func (s *topicService) Publish(ctx context.Context, r *coorddv1.PublishRequest) 
 			receipt, err := s.backend.Publish(ctx, p, want)
 			if err == nil {
 				resp.Id, resp.Position = receipt.Dot.String(), wire.ToContext(receipt.Context)
-				resp.Confirmed, resp.Missing = wire.ToConfirmation(receipt.Confirmed), receipt.Missing
+				resp.Confirmed = wire.ToConfirmation(receipt.Confirmed)
+				resp.Missing = receipt.Missing
 			}
 			return err
 		})

@@ -115,6 +115,7 @@ func (s *Service) Transfer(ctx context.Context, r *coorddv1.TransferRequest) (*c
 	if err == nil {
 		to, err = wire.ParseID("to", r.To)
 	}
+
 	resp := &coorddv1.TransferResponse{}
 	if err == nil {
 		err = s.sessionCall(ctx, session, r.Name, func(ctx context.Context, b leases.Session) (err error) {

@@ -49,10 +49,12 @@ func (s *Service) acquireOrUndo(ctx context.Context, a *unaryAcquire) (leases.Gr
 	if err := admission.CountClient(callOf(ctx).local, true); err != nil {
 		return leases.Grant{}, err
 	}
+
 	release, err := reserve(ctx, leases.CountUnaryAcquires, "pending unary acquires", s.acquires)
 	if err != nil {
 		return leases.Grant{}, err
 	}
+
 	g, err := s.acquire(ctx, a)
 	if err == nil && ctx.Err() != nil {
 		err = fmt.Errorf("%w: client disconnected before the response", leases.ErrUnknownOutcome)
@@ -61,6 +63,7 @@ func (s *Service) acquireOrUndo(ctx context.Context, a *unaryAcquire) (leases.Gr
 		release()
 		return g, err
 	}
+
 	s.running.Go(func() {
 		defer release()
 		s.undo(*a)
@@ -74,6 +77,7 @@ func (s *Service) acquire(ctx context.Context, a *unaryAcquire) (g leases.Grant,
 			err = panicError(s.log, "Acquire", p)
 		}
 	}()
+
 	ctx, done := s.untilClosed(ctx, 0)
 	defer done()
 	err = withSession(ctx, s.backendFor(ctx), a.session, a.request.Name,
@@ -133,6 +137,7 @@ func (s *Service) tryUndo(ctx context.Context, a unaryAcquire) (err error) {
 			err = panicError(s.log, "Withdraw", p)
 		}
 	}()
+
 	ctx, cancel := context.WithTimeout(ctx, undoTryTimeout)
 	defer cancel()
 	session, err := s.cluster.Open(ctx, a.session, leases.DomainOf(a.request.Name), func(leases.Event) {})

@@ -119,6 +119,7 @@ func FromView(c *coorddv1.Checkpoint) (v checkpoints.View, err error) {
 		}
 		v.Winner = &w
 	}
+
 	for _, o := range c.GetOthers() {
 		other, err := fromVersion(o)
 		if err != nil {
@@ -161,9 +162,12 @@ func parseReceipt(t *coorddv1.Receipt) (r peers.Receipt, err error) {
 	if r.Context, err = FromContext("context", t.GetContext()); err != nil {
 		return r, err
 	}
-	if r.Confirmed = peers.OneSite; t.GetConfirmed() != confirmations[peers.OneSite] {
+
+	r.Confirmed = peers.OneSite
+	if t.GetConfirmed() != confirmations[peers.OneSite] {
 		r.Confirmed, err = FromConfirmation(t.GetConfirmed())
 	}
+
 	r.Missing = t.GetMissing()
 	return r, err
 }
@@ -185,10 +189,12 @@ func FromPutRequest(r *coorddv1.PutCheckpointRequest) (p checkpoints.Put, want p
 	if err = checkpoints.ValidateKey(p.Key); err != nil {
 		return p, want, err
 	}
+
 	writer, err := ParseID("writer", r.Writer)
 	if err != nil {
 		return p, want, err
 	}
+
 	p.Writer = checkpoints.Writer(writer)
 	if p.Proof, err = ParseProof(r.Proof); err != nil {
 		return p, want, err
@@ -199,6 +205,7 @@ func FromPutRequest(r *coorddv1.PutCheckpointRequest) (p checkpoints.Put, want p
 	if r.Confirm == confirmations[peers.Auto] {
 		return p, peers.Auto, nil
 	}
+
 	want, err = FromConfirmation(r.Confirm)
 	return p, want, err
 }
@@ -222,6 +229,7 @@ func FromResolveRequest(r *coorddv1.ResolveCheckpointRequest) (d checkpoints.Dro
 	if len(r.Drop) == 0 {
 		return d, want, leases.Invalidf("drop", "none", "the dots of the winner's siblings")
 	}
+
 	for _, text := range r.Drop {
 		dot, err := FromDot("drop", text)
 		if err != nil {
@@ -232,6 +240,7 @@ func FromResolveRequest(r *coorddv1.ResolveCheckpointRequest) (d checkpoints.Dro
 	if d.Proof, err = ParseProof(r.Proof); err != nil {
 		return d, want, err
 	}
+
 	want, err = FromConfirmation(r.Confirm)
 	return d, want, err
 }

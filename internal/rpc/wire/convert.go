@@ -48,15 +48,23 @@ func (m *AcquireCall) Set(c leases.AcquireRequest) error {
 	if err := c.Validate(); err != nil {
 		return err
 	}
+
 	a := &m.acquire
-	m.Call.Call, m.oneof.Acquire, m.attempt = &m.oneof, a, c.Attempt
+	m.Call.Call = &m.oneof
+	m.oneof.Acquire = a
+	m.attempt = c.Attempt
 	a.Name, a.Attempt, a.TtlMs, a.WaitMs, a.Attributes = c.Name, m.attempt[:], MillisUp(c.TTL), waitForever,
 		c.Attributes
 	if o := c.Owner; o != (leases.Owner{}) {
-		a.Owner, m.owner.Label, m.owner.Site, m.owner.Host, m.owner.Pid = &m.owner, o.Label, o.Site, o.Host, o.PID
+		a.Owner = &m.owner
+		m.owner.Label = o.Label
+		m.owner.Site = o.Site
+		m.owner.Host = o.Host
+		m.owner.Pid = o.PID
 	}
 	if c.Wait != leases.Forever {
-		if a.WaitMs = MillisUp(c.Wait); a.WaitMs == waitForever {
+		a.WaitMs = MillisUp(c.Wait)
+		if a.WaitMs == waitForever {
 			return leases.Invalidf("wait", c.Wait.String(), "0 to %v, or forever", FromMillis(waitForever-1))
 		}
 	}
@@ -73,7 +81,9 @@ type ReleaseCall struct {
 
 // Set validates and encodes h.
 func (m *ReleaseCall) Set(h leases.Ref) error {
-	m.Call.Call, m.oneof.Release, m.release.Lease = &m.oneof, &m.release, &m.ref
+	m.Call.Call = &m.oneof
+	m.oneof.Release = &m.release
+	m.release.Lease = &m.ref
 	m.ref.Name, m.ref.Token = h.Name, uint64(h.Token)
 	return h.Validate()
 }
@@ -83,7 +93,8 @@ func CallSize(c *coorddv1.Call) int {
 	const fixed = 96 // IDs, numbers, tags and lengths
 	switch x := c.Call.(type) {
 	case *coorddv1.Call_Acquire:
-		a, o := x.Acquire, x.Acquire.GetOwner()
+		a := x.Acquire
+		o := x.Acquire.GetOwner()
 		return fixed + len(a.Name) + len(a.Attributes) + len(o.GetLabel()) + len(o.GetSite()) + len(o.GetHost())
 	case *coorddv1.Call_Release:
 		return fixed + len(x.Release.GetLease().GetName())

@@ -83,6 +83,7 @@ func ToStatus(err error) *coorddv1.Status {
 	if err == nil {
 		return nil
 	}
+
 	s := &coorddv1.Status{Code: coorddv1.Code_CODE_INTERNAL}
 	internal, isInternal := errors.AsType[*InternalError](err)
 	switch m := mappingOf(err); {
@@ -95,6 +96,7 @@ func ToStatus(err error) *coorddv1.Status {
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		s.Code, err = coorddv1.Code_CODE_UNKNOWN_OUTCOME, noResponse(err)
 	}
+
 	cause, next := errs.Split(err)
 	s.NextStep = Truncate(next, MaxReason/4)
 	s.Reason = errs.Join(Truncate(cause, MaxReason-len(errs.Join("", s.NextStep))), s.NextStep)
@@ -107,6 +109,7 @@ func FromStatus(s *coorddv1.Status) error {
 	if s.GetCode() == coorddv1.Code_CODE_UNSPECIFIED {
 		return nil
 	}
+
 	reason := Truncate(s.Reason, MaxReason)
 	for _, r := range errorMappings {
 		if s.Code != r.code {
@@ -134,18 +137,21 @@ func ToGRPC(err error) error {
 	if err == nil {
 		return nil
 	}
+
 	s := ToStatus(err)
 	if s.Code == coorddv1.Code_CODE_INTERNAL {
 		if st, ok := status.FromError(err); ok {
 			return st.Err()
 		}
 	}
+
 	st := status.New(codes.Internal, s.Reason)
 	for _, r := range errorMappings {
 		if r.code == s.Code {
 			st = status.New(r.grpc, s.Reason)
 		}
 	}
+
 	detailed, detailErr := st.WithDetails(s)
 	if detailErr != nil {
 		return st.Err()
@@ -166,6 +172,7 @@ func FromGRPC(err error) error {
 	case !ok:
 		return err
 	}
+
 	for _, d := range st.Details() {
 		if s, ok := d.(*coorddv1.Status); ok {
 			if err := FromStatus(s); err != nil {
@@ -173,6 +180,7 @@ func FromGRPC(err error) error {
 			}
 		}
 	}
+
 	msg := Truncate(st.Message(), MaxReason)
 	switch st.Code() {
 	case codes.OK:
@@ -362,7 +370,8 @@ func truncateNames(all []string) (kept []string) {
 	n := 0
 	for _, name := range all {
 		name = Truncate(name, MaxDetail)
-		if n += len(name); n > maxNames {
+		n += len(name)
+		if n > maxNames {
 			break
 		}
 		kept = append(kept, name)

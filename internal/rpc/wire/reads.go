@@ -182,6 +182,7 @@ func FromCheckResponse(h leases.Ref, r *coorddv1.CheckResponse) (leases.CheckRes
 		Name: h.Name, Token: h.Token, Newest: tokens.Token(r.NewestToken), Reason: fromEndReason(r.Reason),
 		Broken: r.Broken,
 	}
+
 	ok := c.Newest <= tokens.Max
 	switch r.TokenState {
 	case coorddv1.TokenState_TOKEN_STATE_HELD:
@@ -197,6 +198,7 @@ func FromCheckResponse(h leases.Ref, r *coorddv1.CheckResponse) (leases.CheckRes
 		return leases.CheckResult{}, BadResponse(fmt.Errorf("token %v of %q cannot be %v when the newest is %d",
 			h.Token, h.Name, r.TokenState, r.NewestToken))
 	}
+
 	c.TokenState = leases.TokenState(r.TokenState)
 	return c, nil
 }

@@ -59,6 +59,7 @@ func FromReclaim(r *coorddv1.Reclaim) ([]leases.ReclaimRequest, error) {
 		return nil, leases.Invalidf("leases", fmt.Sprintf("%d leases", len(r.Leases)),
 			"1 to %d leases", MaxReclaimLeases)
 	}
+
 	all := make([]leases.ReclaimRequest, len(r.Leases))
 	for i, c := range r.Leases {
 		var err error

@@ -34,6 +34,7 @@ func FromPublishRequest(r *coorddv1.PublishRequest) (p topics.Publish, want peer
 	if p.After, err = FromContext("after", r.After); err != nil {
 		return p, want, err
 	}
+
 	want, err = FromConfirmation(r.Confirm)
 	return p, want, err
 }

@@ -51,6 +51,7 @@ func (q *Queue) Enter(ctx context.Context, rule string, rank Rank) bool {
 	if i < 0 {
 		i, q.rules = len(q.rules), append(q.rules, &waitList{rule: rule})
 	}
+
 	l := q.rules[i]
 	i = sort.Search(len(l.waiters), func(i int) bool { return l.waiters[i].rank > rank })
 	l.waiters = slices.Insert(l.waiters, i, w)
@@ -61,9 +62,11 @@ func (q *Queue) Enter(ctx context.Context, rule string, rank Rank) bool {
 		return true
 	case <-ctx.Done():
 	}
+
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if i = slices.Index(l.waiters, w); i >= 0 {
+	i = slices.Index(l.waiters, w)
+	if i >= 0 {
 		l.waiters = slices.Delete(l.waiters, i, i+1)
 		q.rules = slices.DeleteFunc(q.rules, func(l *waitList) bool { return len(l.waiters) == 0 })
 	} else { // it got a slot meanwhile
@@ -86,7 +89,9 @@ func (q *Queue) dispatch() {
 	for ; len(q.rules) > 0 && q.used < q.slots(); q.used++ {
 		l := q.rules[0]
 		close(l.waiters[0].ready)
-		if l.waiters, q.rules = l.waiters[1:], q.rules[1:]; len(l.waiters) > 0 {
+		l.waiters = l.waiters[1:]
+		q.rules = q.rules[1:]
+		if len(l.waiters) > 0 {
 			q.rules = append(q.rules, l)
 		}
 	}

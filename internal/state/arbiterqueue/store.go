@@ -83,6 +83,7 @@ func (s store) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	if err := s.limiter.enter(ctx, s.limiter.queue, Normal); err != nil {
 		return arbiter.Register{}, arbiter.Unreachable(key, err)
 	}
+
 	ctx, cancel := s.limiter.limitCall(ctx)
 	defer cancel()
 	r, ok := s.limiter.run(ctx, false, func(ctx context.Context) (r result) {
@@ -109,6 +110,7 @@ func (s store) CompareAndSwap(ctx context.Context, key string, from arbiter.Vers
 	if err := s.limiter.enter(ctx, s.limiter.queue, Urgent); err != nil { // a write follows a read
 		return arbiter.Unreachable(key, err)
 	}
+
 	ctx, cancel := s.limiter.limitCall(ctx)
 	defer cancel()
 	w.Data = slices.Clone(w.Data) // the call may outlast this method
@@ -157,7 +159,8 @@ type observed struct {
 func (s observed) Load(ctx context.Context, key string) (arbiter.Register, error) {
 	began := time.Now()
 	r, err := s.next.Load(ctx, key)
-	if s.pacer.record(ctx, false, err); err == nil {
+	s.pacer.record(ctx, false, err)
+	if err == nil {
 		s.pacer.recordRoundTrip(time.Since(began))
 	}
 	return r, err
@@ -174,11 +177,14 @@ func (l *Limiter) enter(ctx context.Context, q *Queue, rank Rank) error {
 	if err := arbiter.ContextErr(ctx); err != nil {
 		return err
 	}
+
 	request, _ := ctx.Value(requestKey{}).(*atomic.Int64)
 	rule := l.rule(ctx)
 	if ctx.Value(sharedKey{}) != nil {
-		request, rule = nil, "\x00shared"
+		request = nil
+		rule = "\x00shared"
 	}
+
 	first := request != nil && request.Load() == 0
 	if first {
 		rank = Urgent
@@ -208,10 +214,13 @@ type result struct {
 // run makes a call and then frees its slot. It returns false if the call outlasts its caller. The call has no
 // deadline, because the store would count a client's short one as its own failure.
 func (l *Limiter) run(ctx context.Context, write bool, call func(context.Context) result) (result, bool) {
-	done, began, slow := make(chan result, 1), time.Now(), minCallTime
+	done := make(chan result, 1)
+	began := time.Now()
+	slow := minCallTime
 	if !write {
 		slow = l.pacer.slowRead()
 	}
+
 	own, cancel := context.WithCancelCause(l.ctx)
 	go func() {
 		defer cancel(nil)
@@ -223,6 +232,7 @@ func (l *Limiter) run(ctx context.Context, write bool, call func(context.Context
 		leave(l.queue, failed)
 		done <- r
 	}()
+
 	select {
 	case r := <-done:
 		return r, true
@@ -232,6 +242,7 @@ func (l *Limiter) run(ctx context.Context, write bool, call func(context.Context
 		time.AfterFunc(left, func() { cancel(nil) })
 		return result{}, false
 	}
+
 	cancel(context.Cause(ctx))
 	return <-done, true // its error names the stores that have not responded
 }

@@ -110,10 +110,12 @@ func (r *reader) state(l DecodeLimits) (s checkpoints.State) {
 	s.Context = binenc.Read(&r.Reader, func(b []byte) (vclock.Context, []byte, error) {
 		return vclock.ReadContext(b, l.Intervals)
 	})
+
 	n := int(r.Uvarint("version count", uint64(l.Versions)))
 	if n > 0 {
 		s.Versions = make([]checkpoints.Version, 0, min(n, r.Len()/minVersionSize+1))
 	}
+
 	for i := 0; i < n && r.Err() == nil; i++ {
 		v := checkpoints.Version{Dot: binenc.Read(&r.Reader, vclock.ReadDot), Value: r.value(l.Value)}
 		if i > 0 && s.Versions[i-1].Dot.Compare(v.Dot) >= 0 || !s.Context.Has(v.Dot) {

@@ -58,7 +58,8 @@ func (r *Replica) updateGeneration() {
 	}
 	if r.tracker.setGeneration(next) {
 		for _, p := range r.peers {
-			p.exchanged, p.clean = 0, [numBuckets]uint64{}
+			p.exchanged = 0
+			p.clean = [numBuckets]uint64{}
 		}
 	}
 }
@@ -74,10 +75,12 @@ func (r *Replica) compact() {
 	if !r.tracker.gen.known() || len(r.tracker.compactable) == 0 {
 		return
 	}
+
 	low := uint64(math.MaxUint64)
 	for _, p := range r.peers {
 		low = min(low, p.exchanged)
 	}
+
 	for k, e := range r.tracker.compactable {
 		if e.stableAt == 0 && e.since <= low {
 			r.tracker.stabilize(k, e)
@@ -126,11 +129,13 @@ func (r *Replica) drop(k checkpoints.Key, e *entry, removed vclock.Context) {
 	if len(r.dropped) >= maxDropped {
 		clear(r.dropped)
 	}
+
 	for i := range removed.All() {
 		if r.tracker.gen.retired(i.Actor) {
 			r.dropped[i.Actor] = true
 		}
 	}
+
 	r.store.Replace(k, left)
 	r.cfg.Dropped(k)
 	if left.IsZero() {

@@ -43,6 +43,7 @@ func (r *Replica) Put(
 	if !r.member || unknown.IsEmpty() {
 		return r.put(p, at, want, done)
 	}
+
 	stopped, stop := false, func() {}
 	cancelRead := r.Read(p.Key, unknown, false, func(f checkpoints.ReadResult) {
 		if stopped {
@@ -94,6 +95,7 @@ func (r *Replica) put(
 		done(peers.Receipt{}, peers.ErrNotMember)
 		return func() {}
 	}
+
 	known := p
 	known.Context = p.Context.Minus(r.unknownDots(p)).Union(r.writerDots(p))
 	v, err := r.store.Put(known, r.cfg.Self.Name, r.cfg.Self.Site, at)
@@ -116,6 +118,7 @@ func (r *Replica) nextContext(p checkpoints.Put, dot vclock.Dot) vclock.Context 
 	if dot.Actor != r.cfg.Actor {
 		return next
 	}
+
 	own := vclock.UpTo(dot.Actor, dot.Counter)
 	for _, v := range r.store.State(p.Key).Versions {
 		if !next.Has(v.Dot) {
@@ -151,11 +154,13 @@ func (r *Replica) replicate(
 	if e := r.tracker.entry(k); e != nil {
 		c.seq = e.changed
 	}
+
 	for _, p := range r.sortedPeers {
 		if p.exchanged >= c.seq && p.exchanged > 0 {
 			c.acked[p.ID] = true // a retry of a write that the peer already has
 		}
 	}
+
 	r.push(k)
 	r.writes = append(r.writes, c)
 	r.confirm(c)
@@ -174,19 +179,22 @@ func (r *Replica) markAcked(p *peer, match func(*pendingWrite) bool) {
 
 // confirm completes c if it has reached the requested confirmation.
 func (r *Replica) confirm(c *pendingWrite) {
-	if r.updateReceipt(c); c.want == peers.Local || c.receipt.Confirmed == peers.All ||
+	r.updateReceipt(c)
+	if c.want == peers.Local || c.receipt.Confirmed == peers.All ||
 		c.want != peers.All && c.receipt.Confirmed != peers.Local {
 		r.finishWrite(c, nil)
 	}
 }
 
 func (r *Replica) updateReceipt(c *pendingWrite) {
-	c.receipt.Confirmed, c.receipt.Missing = peers.Local, nil
+	c.receipt.Confirmed = peers.Local
+	c.receipt.Missing = nil
 	for _, p := range r.sortedPeers {
 		if !c.acked[p.ID] {
 			c.receipt.Missing = append(c.receipt.Missing, p.Name)
 		}
 	}
+
 	switch {
 	case !r.member: // during an ID change, an empty peer list does not mean a single member
 	case len(c.receipt.Missing) == 0:
@@ -200,13 +208,15 @@ func (r *Replica) updateReceipt(c *pendingWrite) {
 
 // atTwoSites reports whether two sites have c, or two members in a single-site cluster.
 func (r *Replica) atTwoSites(c *pendingWrite) bool {
-	have, sites := 0, map[string]bool{}
+	have := 0
+	sites := map[string]bool{}
 	count := func(m peers.Member) {
 		if !r.isNew(m) {
 			have++
 			sites[m.Site] = true
 		}
 	}
+
 	count(r.cfg.Self)
 	for _, p := range r.sortedPeers {
 		if c.acked[p.ID] && p.members != nil {

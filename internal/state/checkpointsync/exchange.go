@@ -109,9 +109,12 @@ func (r *Replica) nextOut(p *peer) []byte {
 	if x == nil {
 		return nil
 	}
+
 	switch x.stage {
 	case outBegin:
-		x.stage, x.began, x.gen = outWait, r.tracker.seq, r.tracker.gen.id
+		x.stage = outWait
+		x.began = r.tracker.seq
+		x.gen = r.tracker.gen.id
 		return begin{Gen: x.gen, Members: r.memberList(), Sums: r.tracker.sums}.encode()
 	case outList:
 		x.stage = outWant
@@ -120,12 +123,14 @@ func (r *Replica) nextOut(p *peer) []byte {
 		if b := r.batch(kindGive, &x.send); b != nil {
 			return b
 		}
-		if x.stage = outList; x.last {
+		x.stage = outList
+		if x.last {
 			x.stage = outEnd
 		}
 		return r.nextOut(p)
 	case outEnd:
-		if x.stage = outDone; x.theirs.Differ == 0 {
+		x.stage = outDone
+		if x.theirs.Differ == 0 {
 			p.out = nil
 		}
 		return append([]byte{byte(kindEnd)}, r.tracker.gen.id[:]...)
@@ -138,7 +143,8 @@ func (r *Replica) nextKeyPage(x *outgoing) (m keyPage) {
 	for size := 64; ; x.iter.step() {
 		k, ok := x.iter.peek(r)
 		if !ok {
-			m.Last, x.last = true, true
+			m.Last = true
+			x.last = true
 			return m
 		}
 		e := r.tracker.entry(k)
@@ -146,7 +152,8 @@ func (r *Replica) nextKeyPage(x *outgoing) (m keyPage) {
 			continue
 		}
 		l := keySummary{k, e.isStable(), e.hash}
-		if size += l.size(); size > maxBatch {
+		size += l.size()
+		if size > maxBatch {
 			return m
 		}
 		m.Keys, x.batch = append(m.Keys, l), append(x.batch, k)
@@ -166,7 +173,8 @@ func (r *Replica) batch(as kind, send *sendQueue) []byte {
 			b = []byte{byte(as)}
 		}
 		before := len(b)
-		if b = c.append(b); len(b) > maxBatch && before > 1 {
+		b = c.append(b)
+		if len(b) > maxBatch && before > 1 {
 			return b[:before]
 		}
 		send.markSent(c)
@@ -182,6 +190,7 @@ func (r *Replica) handleBegin(p *peer, b []byte) error {
 	case p.in != nil:
 		return errUnexpected
 	}
+
 	x := &incoming{began: r.tracker.seq, gen: r.tracker.gen.id, members: m.Members}
 	x.reply = reply{Gen: r.tracker.gen.id, Members: r.memberList()}
 	for i := range m.Sums {
@@ -189,6 +198,7 @@ func (r *Replica) handleBegin(p *peer, b []byte) error {
 			x.reply.Differ |= 1 << i
 		}
 	}
+
 	x.iter.remaining = x.reply.Differ
 	p.in = x
 	return nil
@@ -200,6 +210,7 @@ func (r *Replica) nextIn(p *peer) []byte {
 	if x == nil {
 		return nil
 	}
+
 	switch x.stage {
 	case inReply:
 		x.stage = inWait
@@ -226,8 +237,11 @@ func (r *Replica) handleReply(p *peer, b []byte) error {
 	case x == nil || x.stage != outWait:
 		return errUnexpected
 	}
-	x.theirs, x.iter.remaining = m, m.Differ
-	if x.stage = outList; m.Differ == 0 {
+
+	x.theirs = m
+	x.iter.remaining = m.Differ
+	x.stage = outList
+	if m.Differ == 0 {
 		x.stage = outEnd
 		r.finishExchange(p, x.began, x.gen, m.Gen, 0, m.Members)
 	}
@@ -240,19 +254,23 @@ func (r *Replica) handleKeys(p *peer, b []byte) error {
 	if err != nil {
 		return err
 	}
+
 	x := p.in
 	if x == nil || x.stage != inWait || x.last || x.reply.Differ == 0 {
 		return errUnexpected
 	}
+
 	for i, l := range m.Keys {
 		if x.reply.Differ>>bucketOf(l.Key)&1 == 0 || i > 0 && compareListed(m.Keys[i-1].Key, l.Key) >= 0 {
 			return fmt.Errorf("%w: keys are out of order", vclock.ErrMalformed)
 		}
 	}
+
 	x.stage, x.last, x.send, x.wanted = inReturn, m.Last, sendQueue{}, make([]bool, len(m.Keys))
 	for i, l := range m.Keys {
 		x.wanted[i] = r.compare(x, l)
 	}
+
 	for m.Last {
 		k, ok := x.iter.peek(r)
 		if !ok {
@@ -272,10 +290,12 @@ func (r *Replica) compare(x *incoming, l keySummary) bool {
 		if !ok || compareListed(k, l.Key) > 0 {
 			break
 		}
-		if x.iter.step(); k != l.Key {
+		x.iter.step()
+		if k != l.Key {
 			r.queueUnlisted(x, k)
 		}
 	}
+
 	e := r.tracker.entry(l.Key)
 	if e == nil {
 		return true
@@ -286,6 +306,7 @@ func (r *Replica) compare(x *incoming, l keySummary) bool {
 	if e.stableAt > 0 && (e.deleted || !l.Stable) {
 		x.unclean |= 1 << e.bucket
 	}
+
 	x.send.keys = append(x.send.keys, l.Key)
 	return true
 }
@@ -307,11 +328,14 @@ func (r *Replica) handleWant(p *peer, b []byte) error {
 	if x == nil || x.stage != outWant {
 		return errUnexpected
 	}
+
 	wanted, err := readWant(b, len(x.batch))
 	if err != nil {
 		return err
 	}
-	x.stage, x.send = outGive, sendQueue{}
+
+	x.stage = outGive
+	x.send = sendQueue{}
 	for i, w := range wanted {
 		if w {
 			x.send.keys = append(x.send.keys, x.batch[i])
@@ -342,6 +366,7 @@ func (r *Replica) mergeAll(p *peer, b []byte, unclean *uint64) error {
 	if err != nil {
 		return err
 	}
+
 	for _, c := range all {
 		if e := r.tracker.entry(c.Key); e != nil && e.stableAt > 0 && (e.deleted || !c.Stable) {
 			*unclean |= 1 << e.bucket
@@ -361,9 +386,12 @@ func (r *Replica) handleEnd(p *peer, b []byte) error {
 	case x == nil || x.stage != inWait || x.reply.Differ != 0 && !x.last:
 		return errUnexpected
 	}
-	if x.stage = inDone; x.reply.Differ == 0 {
+
+	x.stage = inDone
+	if x.reply.Differ == 0 {
 		p.in = nil
 	}
+
 	r.finishExchange(p, x.began, x.gen, gen, x.unclean, x.members)
 	return nil
 }
@@ -391,10 +419,12 @@ func (r *Replica) finishExchange(p *peer, began uint64, ours, theirs hash, uncle
 			}
 		}
 	}
+
 	p.due = r.now.Add(r.cfg.Interval)
 	if r.cfg.Self.ID > p.ID {
 		p.due = p.due.Add(r.cfg.Interval / 2)
 	}
+
 	r.compact()
 	r.recordDrain(p, began)
 	r.markAcked(p, func(c *pendingWrite) bool { return c.seq <= began })

@@ -32,21 +32,26 @@ func (ix *keyIndex) update(all map[checkpoints.Key]checkpoints.State) []checkpoi
 	if len(ix.added) == 0 && len(ix.sorted) <= 2*len(all)+indexSlack {
 		return ix.sorted
 	}
+
 	slices.SortFunc(ix.added, checkpoints.Key.Compare)
 	merged := make([]checkpoints.Key, 0, len(ix.sorted)+len(ix.added))
 	rest := ix.sorted
 	for _, k := range slices.Compact(ix.added) {
 		i, found := slices.BinarySearchFunc(rest, k, checkpoints.Key.Compare)
-		merged, rest = append(merged, rest[:i]...), rest[i:]
+		merged = append(merged, rest[:i]...)
+		rest = rest[i:]
 		if !found {
 			merged = append(merged, k)
 		}
 	}
+
 	merged = append(merged, rest...)
 	if len(merged) > 2*len(all)+indexSlack {
 		merged = slices.DeleteFunc(merged, func(k checkpoints.Key) bool { _, ok := all[k]; return !ok })
 	}
-	ix.sorted, ix.added = merged, nil
+
+	ix.sorted = merged
+	ix.added = nil
 	return merged
 }
 

@@ -47,9 +47,11 @@ func (s *Store) validate(p checkpoints.Put) error {
 	if err := checkpoints.ValidateKey(p.Key); err != nil {
 		return err
 	}
+
 	invalid := func(field, value, want string) error {
 		return &leases.InvalidError{Field: field, Value: value, Want: want}
 	}
+
 	switch {
 	case p.Token == 0 || p.Token > tokens.Max:
 		return invalid("token", fmt.Sprint(uint64(p.Token)), fmt.Sprintf("1 to %d", uint64(tokens.Max)))
@@ -67,6 +69,7 @@ func (s *Store) validate(p checkpoints.Put) error {
 		return invalid("context", fmt.Sprintf("%d intervals", p.Context.Len()),
 			fmt.Sprintf("at most %d", checkpoints.MaxContext))
 	}
+
 	for i := range p.Context.All() {
 		if i.Actor == s.actor && i.To > s.counter {
 			return invalid("context", "unknown write by this member", "a context returned by a read")
@@ -92,6 +95,7 @@ func (s *Store) checkLimits(p checkpoints.Put, before, after checkpoints.State) 
 	exhausted := func(resource string, limit uint64, flag string) error {
 		return &leases.ExhaustedError{Resource: resource, Limit: limit, Flag: flag}
 	}
+
 	switch {
 	case len(after.Versions) > max(len(before.Versions), s.limits.Siblings):
 		return exhausted(

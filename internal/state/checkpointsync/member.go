@@ -25,6 +25,7 @@ func (r *Replica) diffMembers(prev []string, next map[string]peers.Member) {
 			r.synced = false
 		}
 	}
+
 	for _, id := range r.ids {
 		// A replacement is not new. A lagging member still waits for the old ID, so it cannot
 		// complete a read while it is also missing the other confirming site.
@@ -37,6 +38,7 @@ func (r *Replica) diffMembers(prev []string, next map[string]peers.Member) {
 			r.synced = false
 		}
 	}
+
 	maps.DeleteFunc(r.durablePeers, func(id string, _ bool) bool { return removed(id) })
 	r.byID = next
 }
@@ -69,10 +71,13 @@ func (r *Replica) recordMembers(p *peer, all []memberInfo) {
 			r.newMembers[m.ID] = true
 		}
 	}
+
 	for id := range r.newMembers {
-		m, ok := r.cfg.Self, id == r.cfg.Self.ID
+		m := r.cfg.Self
+		ok := id == r.cfg.Self.ID
 		if q := r.peers[id]; q != nil {
-			m, ok = q.Member, true
+			m = q.Member
+			ok = true
 		}
 		if !ok || !r.isNew(m) {
 			delete(r.newMembers, id)

@@ -176,7 +176,8 @@ func (m query) encode() []byte {
 
 func (m response) encode() []byte {
 	b := binenc.AppendBool(binary.AppendUvarint([]byte{byte(kindResponse)}, m.ID), m.Synced)
-	if b = appendMembers(b, m.Members); m.Result.State.IsZero() {
+	b = appendMembers(b, m.Members)
+	if m.Result.State.IsZero() {
 		return b // unknown key
 	}
 	return m.Result.append(b)
@@ -200,10 +201,12 @@ func (r *reader) members() (all []memberInfo) {
 }
 
 func (r *reader) keyState() (c keyState) {
-	if c.Key, c.Extent = r.key(), extent(r.Uvarint("extent", uint64(last))); c.Extent == whole {
+	c.Key, c.Extent = r.key(), extent(r.Uvarint("extent", uint64(last)))
+	if c.Extent == whole {
 		c.Stable = r.Bool("flag")
 	}
-	if c.State = r.state(DefaultDecodeLimits()); c.State.IsZero() {
+	c.State = r.state(DefaultDecodeLimits())
+	if c.State.IsZero() {
 		r.Failf("empty state")
 	}
 	return c
@@ -226,9 +229,11 @@ func readReply(b []byte) (m reply, err error) {
 
 func readKeys(b []byte) (m keyPage, err error) {
 	r := newReader(b)
-	if m.Last = r.Bool("flag"); len(b) > maxBatch {
+	m.Last = r.Bool("flag")
+	if len(b) > maxBatch {
 		r.Failf("key list is too long")
 	}
+
 	m.Keys = make([]keySummary, 0, r.Len()/minKeySize)
 	for r.Len() > 0 {
 		m.Keys = append(m.Keys, keySummary{r.key(), r.Bool("flag"), r.hash()})

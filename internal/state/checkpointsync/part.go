@@ -38,7 +38,8 @@ func (s *sendQueue) markSent(c keyState) bool {
 		s.sent = s.sent.Union(c.State.Context)
 		return false
 	}
-	s.keys, s.sent = s.keys[1:], vclock.Context{}
+	s.keys = s.keys[1:]
+	s.sent = vclock.Context{}
 	return true
 }
 
@@ -71,6 +72,7 @@ func split(s checkpoints.State, sent vclock.Context, limit int) (piece checkpoin
 		}
 		piece.Versions, here = append(piece.Versions, v), append(here, v.Dot)
 	}
+
 	piece.Context = s.Context.Minus(vclock.Dots(before...))
 	return piece, false
 }

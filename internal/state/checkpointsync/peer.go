@@ -72,7 +72,8 @@ func (r *Replica) push(k checkpoints.Key) {
 			if p.isDirty == nil {
 				p.isDirty = map[checkpoints.Key]bool{}
 			}
-			p.dirty.keys, p.isDirty[k] = append(p.dirty.keys, k), true
+			p.dirty.keys = append(p.dirty.keys, k)
+			p.isDirty[k] = true
 		}
 	}
 }
@@ -123,14 +124,17 @@ func (r *Replica) handleAck(p *peer, b []byte) error {
 	if err != nil {
 		return err
 	}
+
 	first := p.sent - uint64(len(p.pushes)) // already acknowledged
 	if n <= first || n > p.sent {
 		return fmt.Errorf("%w: ack for push %d, want %d to %d", errUnexpected, n, first+1, p.sent)
 	}
+
 	acked := map[checkpoints.Key]uint64{}
 	for _, q := range p.pushes[:n-first] {
 		acked[q.key] = max(acked[q.key], q.seq)
 	}
+
 	p.pushes = p.pushes[n-first:]
 	r.markAcked(p, func(c *pendingWrite) bool { return c.seq <= acked[c.key] })
 	return nil

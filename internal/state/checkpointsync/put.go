@@ -87,13 +87,15 @@ func (s *PutSequence) Advance(r peers.Receipt, err error) {
 	case TryStoreAll, StoreLocal, StoreWanted:
 		s.receipt, s.stored = r, err == nil || step == StoreWanted && s.lackedOnlyTime(r, err)
 		if step == TryStoreAll && err != nil {
-			s.steps, err = []Step{StoreWanted}, nil
+			s.steps = []Step{StoreWanted}
+			err = nil
 		} else if step != StoreLocal {
 			s.steps = s.watermarkSteps(r.Confirmed)
 		}
 	case Recheck:
 		if err != nil {
-			s.steps, err = []Step{RaiseWatermark}, nil
+			s.steps = []Step{RaiseWatermark}
+			err = nil
 		}
 	case RaiseWatermark:
 		s.raised = err == nil
@@ -101,7 +103,8 @@ func (s *PutSequence) Advance(r peers.Receipt, err error) {
 		if err != nil {
 			s.receipt.Missing = append(s.receipt.Missing, peers.Arbiter)
 		}
-		s.raised, err = err == nil, nil
+		s.raised = err == nil
+		err = nil
 	}
 	if err != nil {
 		s.steps, s.err = nil, s.failure(err)
@@ -119,7 +122,9 @@ func (s *PutSequence) lackedOnlyTime(r peers.Receipt, err error) bool {
 
 // watermarkSteps returns the steps between a confirmation and the put's acknowledgement.
 func (s *PutSequence) watermarkSteps(confirmed peers.Confirmation) []Step {
-	w, puts, set := s.watermark, s.replica.lastPuts, s.replica.cfg.rules
+	w := s.watermark
+	puts := s.replica.lastPuts
+	set := s.replica.cfg.rules
 	switch last := puts[s.key]; {
 	case confirmed == peers.OneSite:
 		// The other site may have granted the lease again. The first token check keeps a former holder
@@ -151,7 +156,8 @@ var errRecheck = errors.New("a member may have lost the put")
 //
 // done may run before Recheck returns. cancel stops the wait, and done then receives an error.
 func (s *PutSequence) Recheck(done func(error)) (cancel func()) {
-	r, d := s.replica, &pendingRead{key: recheckKey, recheck: true}
+	r := s.replica
+	d := &pendingRead{key: recheckKey, recheck: true}
 	d.done = func(checkpoints.ReadResult) {
 		unverified := func(p *peer) bool { return !d.queryFor(p).responded || !r.knows(d.queryFor(p).members) }
 		if !r.tracker.gen.known() || r.tracker.gen.id != s.gen || slices.ContainsFunc(r.sortedPeers, unverified) {
@@ -209,7 +215,8 @@ const maxLastPuts = 1 << 14
 // members store w, it needs no watermark: any copy that survives includes it.
 func (l lastPuts) follows(k checkpoints.Key, w Watermark) bool {
 	next := l[k]
-	next.N, next.Writer = next.N+1, w.Writer // each coordd checkpoint put is a new writer
+	next.N = next.N + 1
+	next.Writer = w.Writer // each coordd checkpoint put is a new writer
 	return next.covered && !w.Deleted && next.Watermark == w
 }
 

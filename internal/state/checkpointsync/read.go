@@ -115,6 +115,7 @@ func (r *Replica) isComplete(d *pendingRead) bool {
 	if !r.member {
 		return false
 	}
+
 	sites := r.sites()
 	missing := map[string]bool{}
 	unavailable := 0
@@ -122,6 +123,7 @@ func (r *Replica) isComplete(d *pendingRead) bool {
 	if !r.countsSelf() {
 		markMissing(r.cfg.Self.Site)
 	}
+
 	for _, p := range r.sortedPeers {
 		if !r.counts(d.queryFor(p)) {
 			markMissing(p.Site)
@@ -142,16 +144,19 @@ func (r *Replica) finishRead(d *pendingRead) {
 	if i < 0 {
 		return
 	}
+
 	r.reads = slices.Delete(r.reads, i, i+1)
 	s := r.state(d)
 	outcome := r.outcome(d)
 	f := checkpoints.ReadResult{
 		View: checkpoints.NewView(d.key, s), Complete: outcome == readComplete, Lost: outcome == readLost,
 	}
+
 	behind := !s.Context.Covers(d.seen.Only(func(a vclock.Actor) bool { return !r.hasAllFrom(d, a) }))
 	if d.complete && !f.Complete && !r.countsSelf() {
 		f.Missing = append(f.Missing, r.cfg.Self.Name)
 	}
+
 	for _, p := range r.sortedPeers {
 		a := d.queryFor(p)
 		if d.complete && !f.Complete && !r.counts(a) || !d.complete && behind && !a.responded {
@@ -171,6 +176,7 @@ func (r *Replica) finishRead(d *pendingRead) {
 	if d.complete && !f.Complete {
 		f.MinToken = r.minToken(d, f.View)
 	}
+
 	f.Complete = f.Complete && d.complete
 	d.done(f)
 }
@@ -240,7 +246,8 @@ func (r *Replica) nextResponse(p *peer) []byte {
 	if m.Result.Extent == part {
 		p.partsSent = p.partsSent.Union(m.Result.State.Context)
 	} else {
-		p.queries, p.partsSent = p.queries[1:], vclock.Context{}
+		p.queries = p.queries[1:]
+		p.partsSent = vclock.Context{}
 	}
 	return m.encode()
 }
@@ -256,11 +263,13 @@ func (r *Replica) handleResponse(p *peer, b []byte) error {
 	if p.outstanding == 0 || m.ID == 0 || m.ID > r.lastReadID {
 		return errUnexpected
 	}
+
 	i := slices.IndexFunc(r.reads, func(d *pendingRead) bool { return d.id == m.ID })
 	has := !m.Result.State.IsZero()
 	if i >= 0 && has && m.Result.Key != r.reads[i].key {
 		return fmt.Errorf("%w: response is for a different key", vclock.ErrMalformed)
 	}
+
 	all := m.Result.Extent != part
 	if all {
 		p.outstanding--
@@ -271,6 +280,7 @@ func (r *Replica) handleResponse(p *peer, b []byte) error {
 	if i < 0 {
 		return nil // the read already finished or was canceled
 	}
+
 	d := r.reads[i]
 	d.remote = d.remote.Join(m.Result.State)
 	if all {

@@ -89,10 +89,12 @@ func NewReplica(cfg ReplicaConfig) *Replica {
 	if cfg.Dropped == nil {
 		cfg.Dropped = func(checkpoints.Key) {}
 	}
+
 	r := &Replica{
 		cfg: cfg, peers: map[string]*peer{}, streams: map[string]vclock.Actor{}, newMembers: map[string]bool{},
 		dropped: map[vclock.Actor]bool{}, durablePeers: map[string]bool{}, lastPuts: lastPuts{},
 	}
+
 	r.store = NewStore(cfg.Actor, cfg.Limits, r.changed)
 	r.tracker = newKeyTracker(r.store)
 	return r
@@ -116,6 +118,7 @@ func (r *Replica) SetMembers(all []peers.Member) {
 			r.ids = append(r.ids, m.ID)
 		}
 	}
+
 	slices.Sort(r.ids)
 	_, isMember := named[r.cfg.Self.ID]
 	same := func(p *peer) bool { return named[p.ID] == p.Member }
@@ -123,17 +126,20 @@ func (r *Replica) SetMembers(all []peers.Member) {
 		!slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return !same(p) }) {
 		return
 	}
+
 	r.member = isMember
 	r.lastPuts = lastPuts{} // a removed member has reached the watermarks, but gets no later writes
 	if !isMember && !slices.ContainsFunc(all, func(m peers.Member) bool { return m.Name == r.cfg.Self.Name }) {
 		r.leave()
 	}
+
 	delete(named, r.cfg.Self.ID)
 	for id := range r.peers {
 		if _, ok := named[id]; !ok || !isMember {
 			delete(r.peers, id)
 		}
 	}
+
 	for id, m := range named {
 		if p := r.peers[id]; p != nil {
 			p.Member = m // its site may have become known
@@ -145,11 +151,13 @@ func (r *Replica) SetMembers(all []peers.Member) {
 			}
 		}
 	}
+
 	r.sortedPeers = slices.SortedFunc(maps.Values(r.peers), func(a, b *peer) int { return strings.Compare(a.ID, b.ID) })
 	byID := map[string]peers.Member{}
 	for _, m := range all {
 		byID[m.ID] = m
 	}
+
 	r.diffMembers(prev, byID)
 	r.updateGeneration()
 	r.compact()
@@ -196,12 +204,15 @@ func (r *Replica) open(p *peer, actor vclock.Actor) {
 	p.stream = stream{connected: true}
 	r.resetQueries(p)
 	if p.actor != actor { // the peer restarted and may have lost its state
-		p.actor, p.exchanged, p.clean = actor, 0, [numBuckets]uint64{}
+		p.actor = actor
+		p.exchanged = 0
+		p.clean = [numBuckets]uint64{}
 		for _, c := range r.writes {
 			delete(c.acked, p.ID)
 		}
 		r.updateGeneration()
 	}
+
 	p.due = r.now
 	if r.cfg.Self.ID > p.ID { // let the lower ID initiate first
 		p.due = r.now.Add(r.cfg.Interval / 2)
@@ -213,13 +224,15 @@ func (r *Replica) Tick(now clock.Instant) {
 	r.now = max(r.now, now)
 	for _, p := range r.sortedPeers {
 		if p.connected && p.out == nil && r.due(p) {
-			p.out, p.urgent = &outgoing{}, false
+			p.out = &outgoing{}
+			p.urgent = false
 			p.earliest = r.now.Add(r.cfg.Interval / 10)
 		}
 		for _, d := range r.reads {
 			d.retry(r, p)
 		}
 	}
+
 	for _, c := range slices.Clone(r.writes) {
 		r.confirm(c) // the other site may have timed out
 	}
@@ -227,6 +240,7 @@ func (r *Replica) Tick(now clock.Instant) {
 		r.nextCompaction = r.now.Add(r.cfg.Interval)
 		r.compact() // the lease table may have caught up
 	}
+
 	r.checkDrained()
 }
 
@@ -250,6 +264,7 @@ func (r *Replica) Receive(from string, message []byte) error {
 		return fmt.Errorf("%s: %w: message has %d bytes, want 1 to %d",
 			from, vclock.ErrMalformed, len(message), maxMessage)
 	}
+
 	k := kind(message[0])
 	handlers := [...]func(*peer, []byte) error{
 		kindPush: r.handlePush, kindAck: r.handleAck, kindBegin: r.handleBegin, kindReply: r.handleReply,

@@ -83,22 +83,27 @@ func (s *Store) Put(p checkpoints.Put, node, site string, at int64) (checkpoints
 	if err := s.validate(p); err != nil {
 		return checkpoints.Version{}, err
 	}
+
 	before := s.keys[p.Key]
 	if v, ok, err := s.findExisting(before, p); ok || err != nil {
 		return v, err
 	}
+
 	d := vclock.Dot{Actor: s.actor, Counter: s.counter + 1}
 	if err := s.checkOrder(before, p, d); err != nil {
 		return checkpoints.Version{}, err
 	}
+
 	value := checkpoints.Value{
 		Token: p.Token, Writer: p.Writer, N: p.N, Deleted: p.Delete, Data: append([]byte(nil), p.Data...), Node: node,
 		Site: site, At: at,
 	}
+
 	after := before.Write(s.withDuplicates(before, p.Context), d, value)
 	if err := s.checkLimits(p, before, after); err != nil {
 		return checkpoints.Version{}, err
 	}
+
 	s.counter++
 	s.set(p.Key, after)
 	s.changed(p.Key)
@@ -112,6 +117,7 @@ func (s *Store) findExisting(
 	if !s.rules.On(rules.PutDeduplicate) {
 		return found, false, nil
 	}
+
 	for _, v := range before.Versions {
 		order := cmp.Or(cmp.Compare(v.Value.Token, p.Token), cmp.Compare(v.Value.N, p.N))
 		if v.Value.Writer != p.Writer || order < 0 {
@@ -122,7 +128,8 @@ func (s *Store) findExisting(
 				"a number that this writer has not used for different data")
 		}
 		if !ok || checkpoints.Compare(v, found) > 0 {
-			found, ok = v, true
+			found = v
+			ok = true
 		}
 	}
 	return found, ok, nil
@@ -161,6 +168,7 @@ func (s *Store) checkOrder(before checkpoints.State, p checkpoints.Put, d vclock
 	if s.rules.On(rules.PutReadToken) && p.Read > p.Token {
 		return &checkpoints.StaleError{Lease: p.Key.Lease, Token: p.Token, Known: p.Read}
 	}
+
 	for _, v := range before.Versions {
 		replaces := p.Context.Has(v.Dot) && v.Value.Token == p.Token
 		if s.rules.On(rules.PutIncreasingN) && replaces && v.Value.N >= p.N {
@@ -202,6 +210,7 @@ func (s *Store) Drop(k checkpoints.Key, dots ...vclock.Dot) error {
 	if len(puts) == 0 {
 		return nil
 	}
+
 	s.set(k, state.Drop(vclock.Dots(duplicates(state, puts)...)))
 	s.changed(k)
 	return nil
@@ -230,10 +239,12 @@ func (s *Store) set(k checkpoints.Key, after checkpoints.State) {
 		u = &usage{}
 		s.leases[k.Lease] = u
 	}
+
 	before := s.keys[k]
 	if !before.IsZero() {
 		u.keys--
 	}
+
 	delta := size(k, after) - size(k, before) // may wrap around; the sums are still correct
 	u.bytes += delta
 	s.bytes += delta
@@ -242,6 +253,7 @@ func (s *Store) set(k checkpoints.Key, after checkpoints.State) {
 			s.byRule[i].bytes += delta
 		}
 	}
+
 	for _, v := range after.Versions {
 		u.newest = max(u.newest, v.Value.Token)
 	}

@@ -30,16 +30,22 @@ func ParseSyncState(text string) (s SyncState) {
 // Restore tells the replica that its store is on disk, and restores the state saved with it. For an
 // empty disk, s is zero. Call it before the first SetMembers.
 func (r *Replica) Restore(s SyncState) {
-	r.durable, r.synced, r.byID = true, s.Synced, map[string]peers.Member{}
+	r.durable = true
+	r.synced = s.Synced
+	r.byID = map[string]peers.Member{}
 	if !r.cfg.rules.On(rules.MembersSaved) {
 		return
 	}
+
 	for _, m := range s.Members {
-		r.ids, r.byID[m.ID] = append(r.ids, m.ID), m
+		r.ids = append(r.ids, m.ID)
+		r.byID[m.ID] = m
 	}
+
 	for _, id := range s.New {
 		r.newMembers[id] = true
 	}
+
 	for _, id := range s.Durable {
 		r.durablePeers[id] = true
 	}
@@ -51,6 +57,7 @@ func (r *Replica) saveSyncState() {
 	if !r.durable || !r.member && r.synced {
 		return
 	}
+
 	s := SyncState{Synced: r.synced}
 	for _, id := range r.ids {
 		m := peers.Member{ID: id, Name: r.byID[id].Name, Site: r.cfg.Self.Site}

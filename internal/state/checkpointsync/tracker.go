@@ -74,13 +74,17 @@ func (t *keyTracker) clear() {
 // setGeneration reports whether next is a new generation. If so, all garbage becomes unstable.
 func (t *keyTracker) setGeneration(next generation) bool {
 	same := next.id == t.gen.id
-	if t.gen = next; same {
+	t.gen = next
+	if same {
 		return false
 	}
+
 	for _, bucket := range t.buckets {
 		for k, e := range bucket {
 			unstable := e.stableAt == 0
-			e.garbage, e.since, e.stableAt = vclock.Context{}, 0, 0
+			e.garbage = vclock.Context{}
+			e.since = 0
+			e.stableAt = 0
 			t.updateGarbage(k, e)
 			if !unstable {
 				t.rehash(k, e)
@@ -119,8 +123,10 @@ func (t *keyTracker) updateGarbage(k checkpoints.Key, e *entry) {
 	// For a live key, only new garbage resets stability. Otherwise a frequently written key would
 	// never become stable.
 	if !e.garbage.Covers(garbage) || e.deleted && e.changed > e.since {
-		e.since, e.stableAt = e.changed, 0
+		e.since = e.changed
+		e.stableAt = 0
 	}
+
 	e.garbage = garbage
 	if garbage.IsEmpty() {
 		e.stableAt = 0
@@ -146,6 +152,7 @@ func (t *keyTracker) rehash(k checkpoints.Key, e *entry) {
 		sum := sha256.Sum256(b)
 		now = hash(sum[:])
 	}
+
 	t.sums[e.bucket].xor(e.hash)
 	t.sums[e.bucket].xor(now)
 	e.hash = now
@@ -167,7 +174,8 @@ func (t *keyTracker) remove(k checkpoints.Key, e *entry) {
 
 // removeGarbage records that the store has dropped some of the key's garbage.
 func (t *keyTracker) removeGarbage(k checkpoints.Key, e *entry, removed vclock.Context) {
-	if e.garbage = e.garbage.Minus(removed); e.garbage.IsEmpty() {
+	e.garbage = e.garbage.Minus(removed)
+	if e.garbage.IsEmpty() {
 		e.stableAt = 0
 		delete(t.compactable, k)
 	}

@@ -56,7 +56,8 @@ const (
 
 // outcome combines the responses to d with its watermark.
 func (r *Replica) outcome(d *pendingRead) readOutcome {
-	watermark, quorum := d.watermark, r.isComplete(d)
+	watermark := d.watermark
+	quorum := r.isComplete(d)
 	view := checkpoints.NewView(d.key, r.state(d))
 	switch {
 	case !r.member:

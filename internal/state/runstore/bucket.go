@@ -124,6 +124,7 @@ func (b *bucket) set(r runs.Run, now time.Time, retention time.Duration) (fits b
 	if n := len(b.Records); n > 0 {
 		cutoff = min(cutoff, max(b.Records[n-1].Started, b.Records[n-1].Finished))
 	}
+
 	reserved := findRun(b.Records, r.Key).Outcome != ""
 	added := recordOf(r)
 	added.Expires = now.Add(retention).UnixMilli()

@@ -81,6 +81,7 @@ func (s *Store) ClaimFailure(ctx context.Context, c runs.Claim) (won bool, _ err
 	if err := cmp.Or(leases.ValidateAcquirable(c.Name), runs.ValidateKey(c.Key)); err != nil {
 		return false, err
 	}
+
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	added := claim{Key: c.Key, Token: uint64(c.Token), By: c.ID.String()}

@@ -77,7 +77,8 @@ func (s *Store) changeJob(ctx context.Context, lease string, change func(*job)) 
 func (s *Store) changeLoadedJob(ctx context.Context, lease string, j job, change func(*job)) (_ job, err error) {
 	for {
 		before := encode(j)
-		if change(&j); bytes.Equal(before, encode(j)) {
+		change(&j)
+		if bytes.Equal(before, encode(j)) {
 			return j, nil
 		}
 		if err := s.saveJob(ctx, &j); !errors.Is(err, arbiter.ErrConflict) {
@@ -111,10 +112,12 @@ func (s *Store) loadKnown(ctx context.Context, lease string) (c conditions, _ *s
 	if c, err = s.loadConditions(ctx, lease); err != nil || !c.job.exists() && c.pause.Reason == "" {
 		return c, nil, cmp.Or(err, errUnknownJob(lease))
 	}
+
 	shard, err := s.loadShard(ctx, shardOf(lease))
 	if err != nil || shard.Jobs[lease] == nil && c.job.expr() == "" && c.pause.Reason == "" {
 		return c, nil, cmp.Or(err, errUnknownJob(lease))
 	}
+
 	e := shard.summary(lease, c.job)
 	e.jobState = c.job.jobState
 	return c, e, nil
@@ -125,6 +128,7 @@ func (s *Store) SetSchedule(ctx context.Context, req runs.ScheduleRequest) (runs
 	if err := leases.ValidateAcquirable(req.Lease); err != nil {
 		return runs.Job{}, err
 	}
+
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	now := s.now()
@@ -136,6 +140,7 @@ func (s *Store) SetSchedule(ctx context.Context, req runs.ScheduleRequest) (runs
 		j, err = s.loadJob(ctx, req.Lease)
 		return err
 	})
+
 	shard, err := s.loadShard(ctx, shardOf(req.Lease))
 	err = cmp.Or(err, read.Wait())
 	if err != nil {
@@ -160,12 +165,14 @@ func (s *Store) SetSchedule(ctx context.Context, req runs.ScheduleRequest) (runs
 	if err != nil {
 		return runs.Job{}, err
 	}
+
 	e := shard.summary(req.Lease, j)
 	if e.Revision < j.Revision {
 		if err := s.updateList(ctx, listChange{lease: req.Lease, job: j}); errors.Is(err, leases.ErrExhausted) {
 			return runs.Job{}, err // other jobs took the room meanwhile
 		}
 	}
+
 	e.jobState = j.jobState
 	view := e.view(req.Lease, now)
 	if len(j.Triggers) > 0 {
@@ -185,19 +192,26 @@ func (s *Store) RemoveJob(ctx context.Context, lease, siteName string) (removed 
 	if err := leases.ValidateName(lease); err != nil {
 		return false, err
 	}
+
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	if siteName != "" {
 		_, err = s.changeAndList(ctx, lease, func(j *job) { removed = j.removeSite(siteName, s.memberSites()) })
 		return removed, err
 	}
+
 	_, err = s.changeJob(ctx, lease, func(j *job) {
-		j.schedules, j.NewUntil, j.Sites, j.Pauses, j.Triggers = schedules{}, 0, nil, nil, nil
+		j.schedules = schedules{}
+		j.NewUntil = 0
+		j.Sites = nil
+		j.Pauses = nil
+		j.Triggers = nil
 		j.OneSite = false
 	})
 	if err := cmp.Or(err, s.saveFailure(ctx, lease, runs.Failure{})); err != nil {
 		return false, err
 	}
+
 	shard, err := s.loadShard(ctx, shardOf(lease))
 	if err != nil || shard.Jobs[lease] == nil {
 		return false, err

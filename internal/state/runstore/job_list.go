@@ -61,7 +61,8 @@ func (s *Store) assumeShard(ctx context.Context, index int, last arbiter.Registe
 	if err := s.read(ctx, shardKey(index), &shard.register, &shard); err != nil {
 		return shard, err
 	}
-	if shard.now = s.now(); shard.damaged || shard.Jobs == nil {
+	shard.now = s.now()
+	if shard.damaged || shard.Jobs == nil {
 		shard.Jobs = map[string]*summary{}
 	}
 	maps.DeleteFunc(shard.Jobs, func(_ string, e *summary) bool { return e == nil })
@@ -156,7 +157,8 @@ type listChange struct {
 // apply makes a change, unless that adds a schedule without room. A rule at its quota makes room for a
 // new job among its own.
 func (shard *jobShard) apply(c listChange) error {
-	e, listed := shard.summary(c.lease, c.job), shard.Jobs[c.lease] != nil
+	e := shard.summary(c.lease, c.job)
+	listed := shard.Jobs[c.lease] != nil
 	if c.remove || c.ifListed && !listed {
 		delete(shard.Jobs, c.lease)
 		return nil
@@ -178,6 +180,7 @@ func (shard *jobShard) apply(c listChange) error {
 		limit := c.quota.Use(leases.QuotaJobs, 0, maxShardJobs).Limit
 		shard.evict(matching(c.quota.Match, slices.Collect(maps.Keys(shard.Jobs))), limit-1)
 	}
+
 	shard.Jobs[c.lease] = e
 	return nil
 }
@@ -256,7 +259,8 @@ func (s *Store) writeShard(index int, changes []listChange) (refused []error, _ 
 			}
 			err = shard.write(request, shard.encode())
 		}
-		if *last = shard.next; guessed && (err != nil || last.Version == 0) {
+		*last = shard.next
+		if guessed && (err != nil || last.Version == 0) {
 			continue // only a write confirms the assumed state
 		}
 		maxDelay := callTimeout

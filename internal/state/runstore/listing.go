@@ -39,6 +39,7 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 	if err := req.Validate(); err != nil {
 		return page, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
 
@@ -50,6 +51,7 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 			return err
 		})
 	}
+
 	c, err := s.loadConditions(ctx, req.Lease)
 	if err := cmp.Or(err, read.Wait()); err != nil {
 		return page, err
@@ -65,6 +67,7 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 	if err != nil {
 		return runs.Page{}, err
 	}
+
 	s.verifyRuns(ctx, req.Lease, page.Runs)
 	page.Pause = c.pause
 	return page, nil
@@ -73,7 +76,8 @@ func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page,
 // loadPage uses the job's summary if that has the whole page, and otherwise reads all records.
 func (s *Store) loadPage(ctx context.Context, req runs.ListRequest, j job) (runs.Page, error) {
 	now := s.now()
-	oldest, newest := now.Add(-s.cfg.Retention), now
+	oldest := now.Add(-s.cfg.Retention)
+	newest := now
 	if req.After == "" && req.Limit <= runs.MaxRecent {
 		shard, err := s.loadShard(ctx, shardOf(req.Lease))
 		if err != nil || !j.exists() {
@@ -134,16 +138,19 @@ func (s *Store) verifyRuns(ctx context.Context, lease string, all []runs.Run) {
 			holder = &state
 		}
 	}
+
 	var open []*runs.Run
 	for i, r := range all {
 		if r.Outcome != runs.Completed && (holder == nil || !holder.HeldWith(r.Token)) {
 			open = append(open, &all[i])
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	_ = forEach(ctx, len(open), func(ctx context.Context, i int) error {
-		r, listed := open[i], *open[i]
+		r := open[i]
+		listed := *open[i]
 		if i < maxVerified {
 			b, err := s.readBucket(ctx, lease, bucketOf(r.Key))
 			if err != nil {
@@ -168,6 +175,7 @@ func (s *Store) Jobs(ctx context.Context, prefix string) (runs.JobList, error) {
 		live, err = s.loadSchedulers(ctx)
 		return err
 	})
+
 	all, pause, err := s.loadJobs(ctx, prefix)
 	if err := cmp.Or(err, read.Wait()); err != nil {
 		return runs.JobList{}, err
@@ -183,13 +191,16 @@ func (s *Store) GetJob(ctx context.Context, lease string) (d runs.JobDetails, _ 
 	if err != nil {
 		return d, err
 	}
+
 	var verify sync.WaitGroup
 	verify.Go(func() { s.verifySummary(ctx, lease, e) })
 	live, err := s.loadSchedulers(ctx)
 	last, lastErr := s.loadFailure(ctx, lease)
 	verify.Wait()
-	d.Job, d.LastFailure = s.viewJobs(map[string]*summary{lease: e}, live, s.now())[0], last.Failure
-	d.Pause, d.Triggers = c.pause, c.job.Triggers
+	d.Job = s.viewJobs(map[string]*summary{lease: e}, live, s.now())[0]
+	d.LastFailure = last.Failure
+	d.Pause = c.pause
+	d.Triggers = c.job.Triggers
 	for _, r := range d.Recent { // a crash leaves no explanation
 		if (r.Outcome == runs.Failed || r.Outcome == runs.Interrupted) && r.Token > d.LastFailure.Run.Token {
 			d.LastFailure = runs.Failure{Run: r}
@@ -222,6 +233,7 @@ func (s *Store) loadJobs(ctx context.Context, prefix string) (map[string]*summar
 	if err := s.enterList(ctx, s.jobLists); err != nil {
 		return nil, runs.Pause{}, err
 	}
+
 	var shards [jobShards]jobShard
 	var resumed resumption
 	var root errgroup.Group // it also tells a wiped table from one without jobs
@@ -229,17 +241,22 @@ func (s *Store) loadJobs(ctx context.Context, prefix string) (map[string]*summar
 		resumed, err = s.loadResumption(ctx)
 		return err
 	})
+
 	err := cmp.Or(forEach(ctx, jobShards, func(ctx context.Context, i int) (err error) {
 		shards[i], err = s.loadShard(ctx, i)
 		return err
 	}), root.Wait())
-	if s.jobLists.Leave(); err != nil {
+
+	s.jobLists.Leave()
+	if err != nil {
 		return nil, runs.Pause{}, err
 	}
+
 	all := map[string]*summary{}
 	for _, shard := range shards {
 		maps.Copy(all, shard.Jobs)
 	}
+
 	maps.DeleteFunc(all, func(name string, _ *summary) bool { return !strings.HasPrefix(name, prefix) })
 
 	ctx, cancel := context.WithTimeout(ctx, time.Second) // the summaries are useful as they are

@@ -74,15 +74,21 @@ func (c *Collector) refresh() {
 	if !all && (!c.current || now.Sub(c.liveAt).Abs() < schedulerInterval) {
 		return
 	}
+
 	jobs := c.jobs
 	live, err := c.store.loadSchedulers(ctx)
 	if all {
-		if c.readAt = now; err == nil {
+		c.readAt = now
+		if err == nil {
 			jobs, _, err = c.store.loadJobs(ctx, "")
 		}
 	}
-	if c.liveAt, c.current = now, err == nil; c.current {
-		c.jobs, c.live = jobs, live
+
+	c.liveAt = now
+	c.current = err == nil
+	if c.current {
+		c.jobs = jobs
+		c.live = live
 	}
 }
 
@@ -91,6 +97,7 @@ func (c *Collector) Collect(to chan<- prometheus.Metric) {
 	if _, err := c.store.cfg.Arbiter(); err != nil {
 		return
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.refresh()
@@ -99,6 +106,7 @@ func (c *Collector) Collect(to chan<- prometheus.Metric) {
 			to <- m
 		}
 	}
+
 	is := map[bool]float64{true: 1}
 	gauge(listed, is[c.current])
 
@@ -106,6 +114,7 @@ func (c *Collector) Collect(to chan<- prometheus.Metric) {
 	for _, u := range c.live.unscheduled() {
 		total += u.Count
 	}
+
 	gauge(unscheduled, float64(total))
 
 	for _, j := range c.store.viewJobs(c.jobs, c.live, c.readAt) {

@@ -106,11 +106,13 @@ func (s *Store) Pause(ctx context.Context, lease string, d time.Duration, reason
 	if d < 0 {
 		return runs.Pause{}, leases.Invalidf("duration", d, "more than 0s, or 0 for no limit")
 	}
+
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	if _, _, err := s.loadKnown(ctx, lease); err != nil {
 		return runs.Pause{}, err
 	}
+
 	now := s.now()
 	j, err := s.changeAndList(ctx, lease, func(j *job) {
 		p := manualPause{From: toMillis(now), Reason: cmp.Or(truncate(reason, runs.MaxReason), "no reason was given")}
@@ -118,7 +120,8 @@ func (s *Store) Pause(ctx context.Context, lease string, d time.Duration, reason
 			p.Until = toMillis(now.Add(d))
 		}
 		if j.manualPause(lease, now).Manual {
-			p.From, j.Pauses = j.Pauses[0].From, j.Pauses[1:]
+			p.From = j.Pauses[0].From
+			j.Pauses = j.Pauses[1:]
 		} else if len(j.Pauses) > 0 {
 			j.Pauses[0].Reason = ""
 		}
@@ -161,7 +164,8 @@ func (s *Store) loadConditions(ctx context.Context, lease string) (c conditions,
 // needsClear reports whether key is a scheduled time that may have completed before a loss of records, so that a
 // scheduler that catches up would repeat it. r is its record.
 func (c conditions) needsClear(key string, r runs.Run) bool {
-	at, allowed := toMillis(runs.ScheduledTime(key)), r.StartedAt
+	at := toMillis(runs.ScheduledTime(key))
+	allowed := r.StartedAt
 	if r.Outcome == runs.Cleared {
 		allowed = r.FinishedAt
 	}
@@ -189,6 +193,7 @@ func (s *Store) Resume(ctx context.Context, lease string) (ended runs.Pause, _ e
 	if err := leases.ValidateName(lease); err != nil && lease != "" {
 		return ended, err
 	}
+
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	for {
@@ -218,11 +223,14 @@ func (s *Store) resumeJob(ctx context.Context, lease string) (runs.Pause, error)
 		return ended, cmp.Or(err, errUnknownJob(lease))
 	}
 	if ended.Manual { // a script that pauses the job for a deploy must not dismiss a fault
-		j.Pauses[0].Until, j.Pauses[0].Reason = toMillis(now), ""
+		j.Pauses[0].Until = toMillis(now)
+		j.Pauses[0].Reason = ""
 	} else if err := s.resetDamaged(ctx, lease, j.Damaged); err != nil {
 		return ended, err
 	} else {
-		j.PauseReason, j.PausedAt, j.Damaged = "", 0, nil
+		j.PauseReason = ""
+		j.PausedAt = 0
+		j.Damaged = nil
 	}
 	if err = s.saveJob(ctx, &j); err == nil {
 		_ = s.updateList(ctx, listChange{lease: lease, job: j, ifListed: true})

@@ -32,11 +32,14 @@ func (s *Store) read(ctx context.Context, key string, r *register, content any) 
 	if r.store, err = s.cfg.Arbiter(); err != nil {
 		return err
 	}
-	if r.key = key; r.stored.Version == 0 {
+
+	r.key = key
+	if r.stored.Version == 0 {
 		r.stored, err = r.store.Load(ctx, r.key)
 	}
 	if d, ok := errors.AsType[*arbiter.DamagedError](err); ok {
-		r.stored, r.damaged = arbiter.Register{Version: d.Version}, true
+		r.stored = arbiter.Register{Version: d.Version}
+		r.damaged = true
 	} else if err != nil {
 		return unreachable(err)
 	} else if r.exists() {
@@ -45,6 +48,7 @@ func (s *Store) read(ctx context.Context, key string, r *register, content any) 
 	if r.Format > format {
 		return errs.Errorf(leases.ErrUnavailable, "register %s is from a later release; upgrade coordd", r.key)
 	}
+
 	r.Format = format
 	return nil
 }
@@ -57,6 +61,7 @@ func (r *register) write(ctx context.Context, data []byte) error {
 	if bytes.Equal(data, r.stored.Data) {
 		return nil
 	}
+
 	w := arbiter.Write{Nonce: arbiter.NewNonce(), Replaces: r.stored.Nonce, Data: data}
 	err := r.store.CompareAndSwap(ctx, r.key, r.stored.Version, w)
 	switch conflict, lost := errors.AsType[*arbiter.ConflictError](err); {

@@ -49,19 +49,22 @@ func (h schedules) expr() string {
 // set makes the requested schedule the current one. The rules are in docs/reference/schedules.md. A caller that runs
 // a single time may be late for it by up to maxAge.
 func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Duration, enabled rules.Set) {
-	s, old := req.Schedule, parse(h.expr())
+	s := req.Schedule
+	old := parse(h.expr())
 	if h.expr() == s.String() {
 		return
 	} else if old != nil && old.Equal(s, now) { // it is only spelled differently
 		h.addVersion(s, now, now)
 		return
 	}
+
 	from := now.Add(-req.Waited)
 	due := s.Due(from)
 	inTime := !req.Continuous && (from.Sub(due) <= maxAge || h.expected(s, due))
 	if inTime || !enabled.On(rules.EditWaits) {
 		from = due.Add(-time.Millisecond)
 	}
+
 	var last, repeat time.Time
 	if old != nil {
 		last = runs.Job{Since: toTime(h.Since), DueAtChange: toTime(h.DueAtChange)}.Due(old, now)
@@ -69,6 +72,7 @@ func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Dur
 	if !last.IsZero() && enabled.On(rules.EditKeepsPeriod) {
 		repeat = inSamePeriod(last, old, s, now)
 	}
+
 	h.Since = max(toMillis(from), toMillis(last), toMillis(repeat))
 	h.DueAtChange, h.ChangedAt, h.ChangedFrom = toMillis(last), toMillis(now), h.expr()
 
@@ -79,6 +83,7 @@ func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Dur
 		h.drop(passed)
 		from = passed.Add(-time.Millisecond)
 	}
+
 	h.addVersion(s, from, toTime(max(toMillis(now), toMillis(last))))
 }
 
@@ -124,10 +129,12 @@ func (h *schedules) addVersion(s *runs.Schedule, from, end time.Time) {
 
 // checkKey fails if the job has a schedule, and key is not a time of any version that has come.
 func (h schedules) checkKey(lease, key string, now time.Time) error {
-	current, at := parse(h.expr()), runs.ScheduledTime(key)
+	current := parse(h.expr())
+	at := runs.ScheduledTime(key)
 	if current == nil {
 		return nil
 	}
+
 	for _, v := range h.Versions {
 		if s := parse(v.Expr); s != nil && s.Has(at) {
 			return runs.CheckDue(at, now)
@@ -144,20 +151,23 @@ func (h schedules) checkKey(lease, key string, now time.Time) error {
 // earlier times. A dropped time is included only if it is the whole range.
 func (h schedules) between(from, to time.Time, limit int) (all []time.Time) {
 	for _, v := range h.Versions {
-		s, after := parse(v.Expr), toMillis(from)-1
+		s := parse(v.Expr)
+		after := toMillis(from) - 1
 		if s == nil {
 			continue
 		}
 		if slices.ContainsFunc(h.Versions, func(other scheduleVersion) bool { return other.From < v.From }) {
 			after = max(after, v.From)
 		}
-		last, end := min(toMillis(to), cmp.Or(v.Until, toMillis(to))), len(all)+limit
+		last := min(toMillis(to), cmp.Or(v.Until, toMillis(to)))
+		end := len(all) + limit
 		for at := s.Next(toTime(after)); toMillis(at) <= last && len(all) < end; at = s.Next(at) {
 			if from.Equal(to) || !slices.Contains(h.Dropped, toMillis(at)) {
 				all = append(all, at)
 			}
 		}
 	}
+
 	slices.SortFunc(all, time.Time.Compare)
 	return head(slices.CompactFunc(all, time.Time.Equal), limit)
 }
@@ -190,19 +200,22 @@ func (j *jobState) addMissed(all []runs.Run, now, oldest, newest time.Time, limi
 	for _, r := range all {
 		listed[r.Key] = true
 	}
+
 	for _, v := range j.Versions {
 		s := parse(v.Expr)
 		if s == nil {
 			continue
 		}
-		late, end := s.LatestLate(now), len(all)+limit
+		late := s.LatestLate(now)
+		end := len(all) + limit
 		at := s.Latest(toTime(min(toMillis(newest), cmp.Or(v.Until, toMillis(now)))))
 		for ; toMillis(at) > v.From && at.After(oldest) && len(all) < end; at = s.Latest(at.Add(-time.Second)) {
 			r := runs.MissedRun(at)
 			r.Dropped = slices.Contains(j.Dropped, toMillis(at))
 			r = cmp.Or(j.skipped(r.Key), r)
 			if !listed[r.Key] && (r.Dropped || r.Outcome == runs.Skipped || !at.After(late) || j.replaced(at, now)) {
-				all, listed[r.Key] = append(all, r), true
+				all = append(all, r)
+				listed[r.Key] = true
 			}
 		}
 	}
@@ -221,7 +234,9 @@ func (j *jobState) disagreement(lease string, now time.Time) []string {
 
 // dropWarning returns a warning if the change to the current schedule s has dropped a time.
 func (h schedules) dropWarning(lease string, s *runs.Schedule) []string {
-	at, last, old := s.Latest(toTime(h.Since)), toTime(h.DueAtChange), parse(h.ChangedFrom)
+	at := s.Latest(toTime(h.Since))
+	last := toTime(h.DueAtChange)
+	old := parse(h.ChangedFrom)
 	if !slices.Contains(h.Dropped, toMillis(at)) || at.Equal(last) {
 		return nil
 	}

@@ -187,6 +187,7 @@ func (q *heartbeatQueue) add(id string, h heartbeat) (start bool) {
 	if q.pending == nil {
 		q.pending = map[string]heartbeat{}
 	}
+
 	old, listed := q.stored[id]
 	const overhead = 128
 	if size := h.size() - q.pending[id].size(); size > 0 {
@@ -195,9 +196,11 @@ func (q *heartbeatQueue) add(id string, h heartbeat) (start bool) {
 		}
 		q.bytes += size + overhead
 	}
+
 	q.pending[id] = h
 	q.due = q.due || !h.sameReports(old) || toTime(h.At).Sub(toTime(old.At)).Abs() >= heartbeatAge
-	start, q.writing = q.due && !q.writing, q.due || q.writing
+	start = q.due && !q.writing
+	q.writing = q.due || q.writing
 	return start
 }
 
@@ -205,8 +208,12 @@ func (q *heartbeatQueue) add(id string, h heartbeat) (start bool) {
 func (q *heartbeatQueue) take() (batch map[string]heartbeat) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.writing = q.due; q.due {
-		batch, q.pending, q.bytes, q.due = q.pending, nil, 0, false
+	q.writing = q.due
+	if q.due {
+		batch = q.pending
+		q.pending = nil
+		q.bytes = 0
+		q.due = false
 	}
 	return batch
 }
@@ -222,6 +229,7 @@ func (s *Store) Heartbeat(ctx context.Context, req runs.Heartbeat) (map[string]u
 	if n := len(req.Leases); n > jobShards*maxShardJobs {
 		return nil, leases.Invalidf("leases", n, "at most %d", jobShards*maxShardJobs)
 	}
+
 	counts, err := s.recentTriggerCounts(ctx)
 	if err != nil { // the scheduler tries a member that reaches the arbiter
 		return nil, err
@@ -253,7 +261,8 @@ func (s *Store) writeHeartbeats() {
 				err = l.write(ctx, encode(l))
 			}
 		}
-		if cancel(); err == nil {
+		cancel()
+		if err == nil {
 			s.heartbeats.setStored(l.ByID)
 		}
 		select {

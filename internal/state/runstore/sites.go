@@ -66,7 +66,8 @@ func (j *jobState) hasCallers() bool {
 
 // sites returns the job's sites, given its schedulers.
 func (j *jobState) sites(schedulers []scheduler, now time.Time) []runs.Site {
-	s, byName := parse(j.expr()), map[string]runs.Site{}
+	s := parse(j.expr())
+	byName := map[string]runs.Site{}
 	for _, site := range j.Sites {
 		called := toTime(site.CalledAt)
 		live := s != nil && !called.IsZero() && j.latestLate(s, now).Sub(called) <= runs.MaxSkew

@@ -130,6 +130,7 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, o runs.StartOptions) (
 	if err := s.verify(h); err != nil {
 		return runs.Run{}, false, err
 	}
+
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 
@@ -147,7 +148,9 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, o runs.StartOptions) (
 	if err != nil {
 		return runs.Run{}, false, err
 	}
-	if started = r.Outcome == runs.Started && r.Token == h.Token; !started {
+
+	started = r.Outcome == runs.Started && r.Token == h.Token
+	if !started {
 		r = ended(r)
 	}
 	if o.Trigger != "" && r.GaveUp() { // only the next holder knows that an attempt without a result has ended
@@ -163,7 +166,8 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, o runs.StartOptions) (
 
 // listStart copies the result of a start into the list. It usually waits for that, so that a cancel finds the attempt.
 func (s *Store) listStart(ctx context.Context, c listChange) {
-	schedule, at := parse(c.job.expr()), runs.ScheduledTime(c.run.Key)
+	schedule := parse(c.job.expr())
+	at := runs.ScheduledTime(c.run.Key)
 	dueAgainSoon := schedule != nil && !at.IsZero() && schedule.Next(at).Sub(at) <= shortInterval
 	if dueAgainSoon || c.run.Outcome == runs.Completed {
 		s.queueListChange(ctx, c)
@@ -220,6 +224,7 @@ func (s *Store) tryStart(
 	case old.Token > h.Token && s.cfg.Rules.On(rules.StartFence):
 		return old, job{}, &leases.NotHeldError{Name: h.Name, Token: h.Token, Next: old.Token}
 	}
+
 	// These come after the record, because a pause is written before its result (O5).
 	c, err := s.loadConditions(ctx, h.Name)
 	if err != nil || old.Outcome == runs.Started && old.Token == h.Token { // this request is a retry
@@ -231,6 +236,7 @@ func (s *Store) tryStart(
 	if err := s.admit(c, h, old); err != nil {
 		return old, c.job, err
 	}
+
 	next := s.nextAttempt(old, h, by, o)
 	if exhausted(old, o) {
 		if old.Last {
@@ -241,6 +247,7 @@ func (s *Store) tryStart(
 	} else if unseenFailure(old, o) && s.cfg.Rules.On(rules.RetryWaits) {
 		return old, c.job, nil
 	}
+
 	err = s.saveStart(ctx, &c.job, b, next)
 	return next, c.job, err
 }
@@ -314,6 +321,7 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 	case result.Abandoned && outcomeOf(result) != runs.Failed:
 		return r, leases.Invalidf("abandoned", true, "false, unless the attempt failed and was not interrupted")
 	}
+
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	for err = arbiter.ErrConflict; errors.Is(err, arbiter.ErrConflict); {
@@ -322,6 +330,7 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 	if err != nil {
 		return runs.Run{}, err
 	}
+
 	var explain sync.WaitGroup
 	if !r.Outcome.Final() {
 		explain.Go(func() {
@@ -330,6 +339,7 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 			_ = s.saveFailure(ctx, h.Name, failureOf(r, result)) // it must not hold up the result
 		})
 	}
+
 	_ = s.updateList(ctx, listChange{lease: h.Name, run: r})
 	explain.Wait()
 	return r, nil
@@ -338,7 +348,9 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 // tryFinish returns the key's record with the result. It may return arbiter.ErrConflict.
 func (s *Store) tryFinish(ctx context.Context, h runs.Holder, attempt uint32, result runs.Result) (runs.Run, error) {
 	b, err := s.load(ctx, h.Name, bucketOf(h.Key))
-	r, outcome, notHeld := b.get(h.Key), outcomeOf(result), &leases.NotHeldError{Name: h.Name, Token: h.Token}
+	r := b.get(h.Key)
+	outcome := outcomeOf(result)
+	notHeld := &leases.NotHeldError{Name: h.Name, Token: h.Token}
 	switch {
 	case err != nil:
 		return r, err
@@ -360,6 +372,7 @@ func (s *Store) tryFinish(ctx context.Context, h runs.Holder, attempt uint32, re
 			return r, err
 		}
 	}
+
 	r = s.withResult(r, result)
 	return r, s.save(ctx, b, r)
 }
@@ -369,6 +382,7 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (old runs.Run, err
 	if err := cmp.Or(leases.ValidateName(lease), runs.ValidateKey(key)); err != nil {
 		return old, err
 	}
+
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	var cleared runs.Run
@@ -386,7 +400,8 @@ func (s *Store) Clear(ctx context.Context, lease, key string) (old runs.Run, err
 			cleared.Token = tokens.Token(b.Evicted.Token)
 		}
 		if !s.cfg.Rules.On(rules.ClearFence) {
-			cleared.Token, cleared.Attempt = 0, 0
+			cleared.Token = 0
+			cleared.Attempt = 0
 		}
 		err = s.save(ctx, b, cleared)
 	}

@@ -48,8 +48,10 @@ func (e *summary) add(r runs.Run) {
 		e.Incomplete = slices.DeleteFunc(e.Incomplete, func(at int64) bool { return at == resolved })
 	}
 	if e.incomplete(r.StartedAt).IsZero() {
-		e.Incomplete, e.ReportedAt = nil, 0
+		e.Incomplete = nil
+		e.ReportedAt = 0
 	}
+
 	slices.SortFunc(e.Recent, func(a, b record) int { return latestStartFirst(a.run(), b.run()) })
 	e.trim(runs.MaxRecent)
 }
@@ -113,10 +115,13 @@ func (e *summary) overdue(now time.Time) time.Time {
 	if s == nil || e.manualPause("", now).Manual {
 		return time.Time{}
 	}
-	late, next := e.latestLate(s, now), s.Next(now)
+
+	late := e.latestLate(s, now)
+	next := s.Next(now)
 	if key := runs.ScheduledKey(late); cmp.Or(findRun(e.Recent, key), e.skipped(key)).Outcome == runs.Skipped {
 		return time.Time{}
 	}
+
 	// A time is far in the future if the clocks were wrong.
 	counts := func(at time.Time) bool { return !at.Before(late) && !at.After(next) }
 	if counts(toTime(e.LastCompleted)) || slices.ContainsFunc(e.Recent, func(r record) bool {
@@ -141,6 +146,7 @@ func (e *summary) view(lease string, now time.Time) runs.Job {
 			v.Warnings = []string{fmt.Sprintf("job %q: %s", lease, warning)}
 		}
 	}
+
 	slices.SortStableFunc(v.Recent, func(a, b runs.Run) int { return due(b).Compare(due(a)) })
 	// These explain the missed times, and Job.Failing needs them.
 	byTime, byToken := v.LastEnded()
@@ -148,6 +154,7 @@ func (e *summary) view(lease string, now time.Time) runs.Job {
 	if len(e.Recent) > 0 {
 		needed = append(needed, e.Recent[0].Key)
 	}
+
 	for i := len(v.Recent) - 1; len(v.Recent) > runs.MaxRecent; i-- {
 		if !slices.Contains(needed, v.Recent[i].Key) {
 			v.Recent = slices.Delete(v.Recent, i, i+1)

@@ -38,6 +38,7 @@ func (s *Store) recentTriggerCounts(ctx context.Context) (*[buckets]uint32, erro
 	if c := s.triggerCounts.last.Load(); c != nil && time.Since(c.readAt) < runs.HeartbeatInterval*3/4 {
 		return &c.Counts, nil
 	}
+
 	select {
 	case r := <-s.triggerCounts.reads.DoChan("", func() (any, error) {
 		ctx, cancel := context.WithTimeout(arbiterqueue.WithShared(s.ctx), callTimeout)
@@ -60,12 +61,14 @@ func (s *Store) Trigger(ctx context.Context, req runs.TriggerRequest) ([]runs.Tr
 	if err := req.Validate(); err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	added, err := s.checkTrigger(ctx, req)
 	if err != nil {
 		return nil, err
 	}
+
 	var full error
 	if _, err := s.changeJob(ctx, req.Lease, func(j *job) {
 		switch full = nil; {
@@ -79,6 +82,7 @@ func (s *Store) Trigger(ctx context.Context, req runs.TriggerRequest) ([]runs.Tr
 	}); err != nil || full != nil {
 		return nil, cmp.Or(err, full)
 	}
+
 	for err = arbiter.ErrConflict; errors.Is(err, arbiter.ErrConflict); {
 		var c triggerCounts
 		if err = s.read(ctx, triggerCountsKey, &c.register, &c); err == nil {
@@ -99,8 +103,11 @@ func (s *Store) checkTrigger(ctx context.Context, req runs.TriggerRequest) (all 
 	if err := cmp.Or(err, c.pause.Err()); err != nil {
 		return nil, err
 	}
+
 	live, err := s.loadSchedulers(ctx)
-	now, id, schedule := s.now(), cmp.Or(req.ID, runs.NewTriggerID()), parse(c.job.expr())
+	now := s.now()
+	id := cmp.Or(req.ID, runs.NewTriggerID())
+	schedule := parse(c.job.expr())
 	sites := liveSites(live.index()(req.Lease))
 	switch {
 	case err != nil:
@@ -121,6 +128,7 @@ func (s *Store) checkTrigger(ctx context.Context, req runs.TriggerRequest) (all 
 		return nil, errs.Errorf(leases.ErrInvalid, "records from before %s may have expired, so a completed time "+
 			"could run again; to accept that, use coordd run --once", runs.ScheduledKey(now.Add(-s.cfg.Retention)))
 	}
+
 	for _, at := range c.job.between(req.From, req.To, runs.MaxTriggers+1) {
 		t := runs.Trigger{ID: id, Key: runs.ScheduledKey(at), At: now, Site: req.Site}
 		if at.After(now) {
@@ -182,6 +190,7 @@ func (s *Store) advanceTriggers(ctx context.Context, lease string, j job) (job, 
 	if len(j.Triggers) == 0 {
 		return j, nil
 	}
+
 	first := j.Triggers[0]
 	b, err := s.load(ctx, lease, bucketOf(first.Key))
 	if err != nil {
@@ -231,6 +240,7 @@ func (s *Store) Cancel(ctx context.Context, lease string) (c runs.Cancellation, 
 	if err := leases.ValidateName(lease); err != nil {
 		return c, err
 	}
+
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
 	holder, err := s.state(ctx, lease) // without a serving node, the attempt could not be stopped
@@ -241,14 +251,17 @@ func (s *Store) Cancel(ctx context.Context, lease string) (c runs.Cancellation, 
 	if _, err := s.changeJob(ctx, lease, func(j *job) { c.Triggers, j.Triggers = len(j.Triggers), nil }); err != nil {
 		return c, err
 	}
+
 	_, e, err := s.loadKnown(ctx, lease)
 	if err != nil {
 		return c, err
 	}
+
 	key := e.keyToCancel(holder)
 	if key == "" {
 		return c, nil
 	}
+
 	var old runs.Run
 	for err = arbiter.ErrConflict; errors.Is(err, arbiter.ErrConflict); {
 		old, c.Run, err = s.tryCancel(ctx, lease, key, holder)
@@ -256,11 +269,13 @@ func (s *Store) Cancel(ctx context.Context, lease string) (c runs.Cancellation, 
 	if err != nil || c.Run.Outcome == "" {
 		return c, err
 	}
+
 	hasResult := old.Outcome == runs.Failed || old.Outcome == runs.Interrupted
 	c.Stopping = !hasResult && (holder.HeldWith(old.Token) || old.Token > holder.Token)
 	if c.Stopping {
 		err = s.cfg.Break(ctx, leases.Ref{Name: lease, Token: old.Token})
 	}
+
 	_ = s.updateList(ctx, listChange{lease: lease, run: c.Run})
 	if errors.Is(err, leases.ErrNotHeld) {
 		c.Stopping = false

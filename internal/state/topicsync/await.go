@@ -35,6 +35,7 @@ func (r *Replica) Await(topic string, position vclock.Context, deadline clock.In
 		done(err)
 		return
 	}
+
 	r.await(topic, position, deadline, done)
 	r.advance()
 }
@@ -102,6 +103,7 @@ func (r *Replica) waitResult(w *waiter) (bool, error) {
 	if needed.IsEmpty() {
 		return true, nil
 	}
+
 	timedOut := r.now >= w.deadline
 	var missing []string
 	for _, p := range r.sortedPeers {

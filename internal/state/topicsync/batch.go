@@ -31,10 +31,12 @@ func (b *batchBuilder) addDiscarded() bool {
 	if !b.replica.rules.On(rules.TopicFloors) || left.IsEmpty() {
 		return true
 	}
+
 	var held []vclock.Dot
 	for _, m := range b.held {
 		held = append(held, m.Dot)
 	}
+
 	b.available = l.has.Minus(l.floor).Union(l.backfill.has).Union(vclock.Dots(held...)).Minus(b.position)
 	b.unknown = left.Minus(b.available)
 	for _, m := range l.backfill.messages {
@@ -42,11 +44,13 @@ func (b *batchBuilder) addDiscarded() bool {
 			return false
 		}
 	}
+
 	for _, m := range b.held {
 		if !b.addWithDependencies(m) {
 			return false
 		}
 	}
+
 	b.discarded = vclock.Context{} // check again on the next Read
 	return l.floor.Minus(b.position).IsEmpty()
 }
@@ -58,6 +62,7 @@ func (b *batchBuilder) addWithDependencies(m *topics.Message) bool {
 	if !b.available.Has(m.Dot) {
 		return true
 	}
+
 	for path := []*topics.Message{m}; len(path) > 0; {
 		if b.full() {
 			return false

@@ -41,14 +41,20 @@ func (r *Replica) startPull(l *log) {
 	if l.source != nil {
 		return
 	}
+
 	p := r.chooseSource(l)
 	if p == nil {
 		return
 	}
+
 	r.lastQueryID++
-	l.source, l.pulledAt, l.pullVersion, l.pullQuery = p, r.now, l.version, r.lastQueryID
+	l.source = p
+	l.pulledAt = r.now
+	l.pullVersion = l.version
+	l.pullQuery = r.lastQueryID
 	d := p.queueDigest(l.topic)
-	d.want, d.query = true, l.pullQuery
+	d.want = true
+	d.query = l.pullQuery
 	r.prepareBackfill(l)
 }
 
@@ -75,11 +81,13 @@ func (r *Replica) skipLost(l *log) bool {
 		return true
 	}
 	if l.lostQuery == 0 {
-		l.lostQuery, l.lostQueryAt = r.query(l), r.now
+		l.lostQuery = r.query(l)
+		l.lostQueryAt = r.now
 	}
 	if !r.lostQueryDone(l) {
 		return false
 	}
+
 	l.markSeen(discarded)
 	l.lostQuery = 0
 	r.changed(l)
@@ -120,7 +128,8 @@ func (r *Replica) catchUpSource(l *log) (best *peer) {
 			continue
 		}
 		if n := v.floor.Minus(l.has).Count(); best == nil || n < fewest {
-			best, fewest = p, n
+			best = p
+			fewest = n
 		}
 	}
 	return best

@@ -131,6 +131,7 @@ func decode(b []byte) ([]frame, error) {
 	if len(b) > maxBatch {
 		return nil, fmt.Errorf("%w: batch of %d bytes exceeds the limit of %d", ErrMalformed, len(b), maxBatch)
 	}
+
 	d := decoder{binenc.NewReader(b, ErrMalformed)}
 	var all []frame
 	for d.Len() > 0 {
@@ -161,7 +162,9 @@ func (d *decoder) digest() *digest {
 	case !g.has.Covers(g.floor):
 		d.Failf("digest floor contains unseen dots")
 	}
-	g.want, g.end = flags&flagWant != 0, flags&flagEnd != 0
+
+	g.want = flags&flagWant != 0
+	g.end = flags&flagEnd != 0
 	if flags&flagCompaction != 0 {
 		g.compaction = d.compaction()
 	}
@@ -198,9 +201,12 @@ func (d *decoder) message(topic string) *topics.Message {
 	if m.Dot.Actor.IsZero() {
 		d.Failf("message has no actor")
 	}
-	if m.ID.Count = d.Uvarint("count", vclock.MaxCounter); m.ID.Count > 0 {
+
+	m.ID.Count = d.Uvarint("count", vclock.MaxCounter)
+	if m.ID.Count > 0 {
 		copy(m.ID.Publisher[:], d.Fixed("publisher", len(m.ID.Publisher)))
 	}
+
 	m.Node, m.Site = d.String("node", maxName), d.String("site", maxName)
 	m.At = int64(d.Uvarint("time", vclock.MaxCounter))
 	m.Payload = append([]byte(nil), d.Bytes("payload", topics.MaxPayload)...)

@@ -75,6 +75,7 @@ func (r *Replica) compact(l *log) {
 		seen = seen.Union(v.has)
 		active[p.actor] = true
 	}
+
 	for i := range seen.Minus(discarded).All() {
 		active[i.Actor] = true
 	}
@@ -115,6 +116,7 @@ func (r *Replica) setCompaction(l *log, c compaction) {
 			p.queueDigest(l.topic).compaction = c
 		}
 	}
+
 	r.changed(l)
 }
 
@@ -136,6 +138,7 @@ func (l *log) setCompaction(c compaction) {
 		l.bytes += size(m) - size(r.Message)
 		l.records[i].Message = m
 	}
+
 	l.has = l.has.Minus(l.compacted)
 	l.floor = l.floor.Minus(l.compacted)
 	l.backfill.keep(l.has)

@@ -56,6 +56,7 @@ func (r *Replica) checkDrained() {
 			drainedSites[p.Site] = true
 		}
 	}
+
 	for _, p := range r.remotePeers() {
 		if !drainedSites[p.Site] {
 			return

@@ -88,6 +88,7 @@ func (l *log) discardWhile(match func(oldest record) bool) bool {
 	if len(l.records) == 0 {
 		l.records = nil // free the backing array
 	}
+
 	l.floor = l.floor.Union(vclock.Dots(discarded...))
 	l.version++
 	return true

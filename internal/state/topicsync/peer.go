@@ -43,12 +43,20 @@ func (p *peer) open(actor vclock.Actor) {
 	if actor != p.actor {
 		p.actor, p.views, p.responded = actor, map[string]*view{}, map[string]uint64{}
 	}
-	p.connected, p.initDone, p.caughtUp, p.intact = true, false, false, false
-	p.sentVersion, p.emptyPull, p.unresponsive = map[string]uint64{}, map[string]uint64{}, map[string]bool{}
+	p.connected = true
+	p.initDone = false
+	p.caughtUp = false
+	p.intact = false
+	p.sentVersion = map[string]uint64{}
+	p.emptyPull = map[string]uint64{}
+	p.unresponsive = map[string]bool{}
 	p.out = outbox{digests: map[string]*digest{}, sendInitDone: true}
 }
 
-func (p *peer) close() { p.connected, p.out = false, outbox{} }
+func (p *peer) close() {
+	p.connected = false
+	p.out = outbox{}
+}
 
 // view returns the view of a topic, creating it if needed.
 func (p *peer) view(topic string) *view {
@@ -82,7 +90,8 @@ func (p *peer) forget(topic string) {
 	switch {
 	case d == nil:
 	case d.response > 0:
-		d.query, d.want = 0, false
+		d.query = 0
+		d.want = false
 	default:
 		delete(p.out.digests, topic)
 		p.out.queue = slices.DeleteFunc(p.out.queue, func(t string) bool { return t == topic })
@@ -132,13 +141,15 @@ func (p *peer) queueDigest(topic string) *digest {
 func (p *peer) push(m record) {
 	n := maxEncodedSize(m.Message)
 	if p.out.size+n <= maxPushed {
-		p.out.pushes, p.out.size = append(p.out.pushes, m), p.out.size+n
+		p.out.pushes = append(p.out.pushes, m)
+		p.out.size = p.out.size + n
 		return
 	}
 	for _, r := range append(p.out.pushes, m) {
 		p.queueDigest(r.Topic)
 	}
-	p.out.pushes, p.out.size = nil, 0
+	p.out.pushes = nil
+	p.out.size = 0
 }
 
 func (p *peer) serve(topic string, has vclock.Context) {
@@ -157,6 +168,7 @@ func (r *Replica) Next(to string) (b []byte, ok bool) {
 	if p == nil || !p.connected {
 		return nil, false
 	}
+
 	b = r.sendPushes(p, b)
 	b = r.sendDigests(p, b)
 	if len(p.out.queue) == 0 && p.out.sendInitDone && len(b) < maxBatch {
@@ -172,9 +184,11 @@ func (r *Replica) Next(to string) (b []byte, ok bool) {
 // sendPushes runs first, so that messages arrive before the digests that list them.
 func (r *Replica) sendPushes(p *peer, b []byte) []byte {
 	for len(p.out.pushes) > 0 {
-		batch, room := &records{topic: p.out.pushes[0].Topic}, maxBatch-len(b)-topics.MaxTopic-8
+		batch := &records{topic: p.out.pushes[0].Topic}
+		room := maxBatch - len(b) - topics.MaxTopic - 8
 		for _, m := range p.out.pushes {
-			if room -= maxEncodedSize(m.Message); room < 0 || m.Topic != batch.topic {
+			room -= maxEncodedSize(m.Message)
+			if room < 0 || m.Topic != batch.topic {
 				break
 			}
 			batch.messages = append(batch.messages, r.withAge(m))
@@ -216,16 +230,19 @@ func (r *Replica) fill(p *peer, d *digest) {
 	if l == nil {
 		return
 	}
+
 	p.sentVersion[d.topic] = l.version
 	has := l.has
 	if d.want && l.source == p && !l.backfill.requested.IsEmpty() {
 		has = has.Minus(l.backfill.requested)
 		delete(p.sentVersion, d.topic) // a full digest is still due
 	}
+
 	d.has, d.floor = truncateContext(has), truncateContext(l.floor)
 	if !r.rules.On(rules.TopicFloors) {
 		d.floor = vclock.Context{}
 	}
+
 	d.floor = d.floor.Minus(d.floor.Minus(d.has)) // keep floor within has after truncation
 }
 
@@ -246,7 +263,8 @@ func (r *Replica) sendPulls(p *peer, b []byte) []byte {
 		if len(more) > maxBatch {
 			return b
 		}
-		b, p.out.pulls = more, p.out.pulls[1:]
+		b = more
+		p.out.pulls = p.out.pulls[1:]
 	}
 	return b
 }
@@ -258,21 +276,25 @@ func (r *Replica) nextRecords(p *peer, s *peerPull, room int) (*records, bool) {
 	if l == nil {
 		return batch, true
 	}
+
 	all, index := l.from(s.next)
 	if !r.rules.On(rules.TopicOrder) {
 		all = slices.Clone(all)
 		slices.Reverse(all)
 	}
+
 	for i, m := range all {
 		s.next = index + uint64(i)
 		if s.has.Has(m.Dot) {
 			continue
 		}
-		if room -= maxEncodedSize(m.Message); room < 0 {
+		room -= maxEncodedSize(m.Message)
+		if room < 0 {
 			return batch, false
 		}
 		batch.messages = append(batch.messages, r.withAge(m))
 	}
+
 	s.next = l.end()
 	return batch, true
 }

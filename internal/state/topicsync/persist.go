@@ -63,18 +63,25 @@ func (r *Replica) Restore(entries []Entry, intact bool) {
 // Discard deletes all topics after this node was removed from the cluster. It keeps counters and
 // log indexes, so that neither is reused if the node joins again.
 func (r *Replica) Discard() {
-	r.bytes, r.synced, r.complete, r.restored = 0, false, false, false
+	r.bytes = 0
+	r.synced = false
+	r.complete = false
+	r.restored = false
 	for _, p := range r.sortedPeers {
 		r.Disconnected(p.ID)
 		*p = *newPeer(p.Member)
 	}
+
 	for _, name := range r.names() {
 		l := r.logs[name]
 		empty := newLog(name, l.limits, r.cfg.Compact)
-		empty.base, empty.counter, empty.waiters = l.end(), l.counter, l.waiters
+		empty.base = l.end()
+		empty.counter = l.counter
+		empty.waiters = l.waiters
 		*l = *empty
 		r.changed(l)
 	}
+
 	r.advance()
 }
 

@@ -49,6 +49,7 @@ func (r *Replica) Publish(
 		done(peers.Receipt{}, err)
 		return
 	}
+
 	r.await(p.Topic, p.After, deadline, func(err error) {
 		var d vclock.Dot
 		if err = cmp.Or(err, r.checkMember()); err == nil {
@@ -63,6 +64,7 @@ func (r *Replica) Publish(
 			r.query(r.logs[p.Topic]) // peers acknowledge only to the original member
 		}
 	})
+
 	r.advance()
 }
 
@@ -81,6 +83,7 @@ func (r *Replica) PublishReserved(topic string, payload []byte, at int64) (vcloc
 	if !isReserved(topic) {
 		return vclock.Dot{}, leases.Invalidf("topic", topic, "a name that begins with %q", topics.ReservedPrefix)
 	}
+
 	p := topics.Publish{Topic: topic, Payload: payload, At: at}
 	if l := r.logs[topic]; l != nil {
 		p.After = truncateContext(l.has)
@@ -88,6 +91,7 @@ func (r *Replica) PublishReserved(topic string, payload []byte, at int64) (vcloc
 	if err := r.validate(p, peers.Local); err != nil {
 		return vclock.Dot{}, err
 	}
+
 	d, err := r.publish(p)
 	r.advance()
 	return d, err
@@ -101,6 +105,7 @@ func (r *Replica) validate(p topics.Publish, want peers.Confirmation) error {
 	if err := topics.ValidateName(p.Topic); err != nil {
 		return err
 	}
+
 	switch {
 	case len(p.Payload) > topics.MaxPayload:
 		return &leases.ExhaustedError{Resource: "bytes in a message", Limit: topics.MaxPayload}
@@ -133,6 +138,7 @@ func (r *Replica) publish(p topics.Publish) (vclock.Dot, error) {
 	if d, ok := l.lookup(p.ID); r.rules.On(rules.TopicDeduplicate) && ok {
 		return d, l.checkDuplicate(d, p)
 	}
+
 	m := &topics.Message{
 		Topic: p.Topic, Dot: vclock.Dot{Actor: r.cfg.Actor, Counter: l.counter + 1},
 		After: r.dependencies(l, p.After), ID: p.ID,
@@ -141,6 +147,7 @@ func (r *Replica) publish(p topics.Publish) (vclock.Dot, error) {
 	if err := r.checkLimits(l, m, p.Quota); err != nil {
 		return vclock.Dot{}, err
 	}
+
 	l.counter++
 	r.add(m, 0)
 	for _, o := range r.sortedPeers {
@@ -170,11 +177,13 @@ func (r *Replica) dependencies(l *log, position vclock.Context) vclock.Context {
 	case !r.rules.On(rules.TopicGaps):
 		return fillGaps(position)
 	}
+
 	known := position.Minus(position.Minus(l.has))
 	dropped := r.discardedByAll(l)
 	if dropped.IsEmpty() {
 		return known
 	}
+
 	var left []vclock.Interval
 	for i := range known.All() {
 		if !dropped.Covers(vclock.NewContext(i)) {
@@ -224,6 +233,7 @@ func (r *Replica) checkLimits(l *log, m *topics.Message, q *leases.Quota) error 
 			return &leases.ExhaustedError{Resource: leases.QuotaTopicNames, Limit: topics.MaxTopicNames}
 		}
 	}
+
 	total := r.bytes + size(m) - l.evictedBy(m)
 	if total > r.cfg.Total && total > r.bytes {
 		u := r.TotalUse()
@@ -232,6 +242,7 @@ func (r *Replica) checkLimits(l *log, m *topics.Message, q *leases.Quota) error 
 	if !q.Partial() || total <= r.bytes {
 		return nil
 	}
+
 	known, kept, used := r.countTopics(q)
 	err := q.Check(leases.QuotaTopicBytes, used+int(total-r.bytes), int(r.cfg.Total))
 	if len(l.records) == 0 {
@@ -301,8 +312,10 @@ func (r *Replica) confirmed(p *pending) (missing []string, ok bool) {
 			missing = append(missing, o.Name)
 			continue
 		}
-		atPeer, atRemoteSite = true, atRemoteSite || remote
+		atPeer = true
+		atRemoteSite = atRemoteSite || remote
 	}
+
 	switch {
 	case p.want == peers.Local:
 		return missing, true

@@ -82,11 +82,13 @@ func (rd *Reader) Read(limit int) Batch {
 	if l == nil {
 		return Batch{Position: rd.position}
 	}
+
 	rd.compact(l)
 	if !rd.prepare(l, limit) {
 		l.backfill.readerBlocked = true
 		return Batch{Position: rd.position, Blocked: true}
 	}
+
 	t := batchBuilder{Reader: rd, log: l, limit: limit}
 	t.batch.Missed = rd.discarded.Minus(l.backfill.has)
 	rd.position = rd.position.Union(t.batch.Missed)
@@ -113,8 +115,10 @@ func (rd *Reader) prepare(l *log, limit int) bool {
 	if !r.rules.On(rules.TopicFloors) {
 		return true
 	}
+
 	discarded := l.floor.Minus(rd.position)
-	if rd.discarded = intersect(rd.discarded, discarded); rd.discarded.IsEmpty() {
+	rd.discarded = intersect(rd.discarded, discarded)
+	if rd.discarded.IsEmpty() {
 		rd.held = nil
 	}
 	if discarded.IsEmpty() {
@@ -125,13 +129,17 @@ func (rd *Reader) prepare(l *log, limit int) bool {
 		return true
 	}
 	if rd.discarded.IsEmpty() {
-		rd.discarded, rd.since, rd.query = discarded, r.now, 0
+		rd.discarded = discarded
+		rd.since = r.now
+		rd.query = 0
 		rd.hold(l, limit)
 	}
+
 	l.backfill.touch(discarded, r.now)
 	if rd.awaitPeers(l) {
 		return false
 	}
+
 	r.requestBackfill(l, r.fetchable(l, rd.discarded))
 	return r.fetchable(l, rd.discarded).IsEmpty()
 }
@@ -150,6 +158,7 @@ func (rd *Reader) awaitPeers(l *log) bool {
 		rd.pollPeers(l)
 		return true
 	}
+
 	for _, p := range r.sortedPeers { // do not wait for unresponsive peers again
 		if p.connected && !p.hasResponded(l.topic, rd.query) {
 			p.unresponsive[l.topic] = true
@@ -161,7 +170,8 @@ func (rd *Reader) awaitPeers(l *log) bool {
 func (rd *Reader) pollPeers(l *log) {
 	r := rd.replica
 	if rd.query == 0 || r.now.Sub(rd.queriedAt) >= queryInterval {
-		rd.query, rd.queriedAt = cmp.Or(rd.query, r.query(l)), r.now
+		rd.query = cmp.Or(rd.query, r.query(l))
+		rd.queriedAt = r.now
 	}
 }
 

@@ -74,7 +74,8 @@ func (r *Replica) SetMembers(all []peers.Member) {
 	r.member = false
 	for _, m := range all {
 		if m.ID == r.cfg.Self.ID {
-			r.cfg.Self, r.member = m, true
+			r.cfg.Self = m
+			r.member = true
 			continue
 		}
 		p := r.peers[m.ID]
@@ -84,11 +85,13 @@ func (r *Replica) SetMembers(all []peers.Member) {
 		p.Member = m
 		current[m.ID] = p
 	}
+
 	for id := range r.peers {
 		if current[id] == nil {
 			r.Disconnected(id)
 		}
 	}
+
 	r.inheritSynced(current)
 	r.peers = current
 	r.sortedPeers = slices.SortedFunc(maps.Values(current), func(a, b *peer) int { return cmp.Compare(a.ID, b.ID) })
@@ -114,6 +117,7 @@ func (r *Replica) Connected(id string, actor vclock.Actor) {
 	if p == nil {
 		return
 	}
+
 	r.Disconnected(id)
 	p.open(actor)
 	for _, name := range r.names() {
@@ -121,6 +125,7 @@ func (r *Replica) Connected(id string, actor vclock.Actor) {
 		d.query = r.logs[name].lastQuery
 		d.compaction = r.logs[name].compaction
 	}
+
 	r.touchAll()
 	r.advance()
 }
@@ -145,8 +150,10 @@ func (r *Replica) Disconnected(id string) {
 func (r *Replica) Tick(now clock.Instant) {
 	r.now = now
 	if !r.ticked {
-		r.ticked, r.started = true, now
+		r.ticked = true
+		r.started = now
 	}
+
 	for _, name := range r.names() {
 		l := r.logs[name]
 		r.trim(l)
@@ -168,6 +175,7 @@ func (r *Replica) Tick(now clock.Instant) {
 			r.queueChanged(p)
 		}
 	}
+
 	r.queryUndrained()
 	r.advance()
 }
@@ -229,6 +237,7 @@ func (r *Replica) advance() {
 			r.removeIfUnused(name)
 		}
 	}
+
 	r.updateSynced()
 	r.checkDrained()
 }
@@ -269,10 +278,12 @@ func (r *Replica) add(m *topics.Message, age time.Duration) bool {
 	if l.has.Has(m.Dot) {
 		return true
 	}
+
 	m = l.withoutCompacted(m)
 	if r.rules.On(rules.TopicOrder) && !l.has.Covers(m.After) {
 		return false
 	}
+
 	before := l.bytes
 	l.append(m, r.now.Add(-age))
 	l.trim(r.now)
@@ -288,15 +299,18 @@ func (r *Replica) Receive(from string, b []byte) error {
 	if p == nil || !p.connected {
 		return fmt.Errorf("topics: no open stream to member %q", from)
 	}
+
 	frames, err := decode(b)
 	if err != nil {
 		return fmt.Errorf("topics: from %s: %w", p.Name, err)
 	}
+
 	for _, f := range frames {
 		if err := r.check(p, f); err != nil {
 			return fmt.Errorf("topics: from %s: %w", p.Name, err)
 		}
 	}
+
 	for _, f := range frames {
 		switch f := f.(type) {
 		case *digest:
@@ -304,10 +318,12 @@ func (r *Replica) Receive(from string, b []byte) error {
 		case *records:
 			r.handleRecords(p, f)
 		case initDone:
-			p.initDone, p.intact = true, f.intact
+			p.initDone = true
+			p.intact = f.intact
 			r.touchAll()
 		}
 	}
+
 	r.advance()
 	return nil
 }
@@ -318,7 +334,8 @@ func (r *Replica) check(p *peer, f frame) error {
 	var contexts []vclock.Context
 	switch f := f.(type) {
 	case *digest:
-		topic, contexts = f.topic, []vclock.Context{f.has, f.compaction.seen}
+		topic = f.topic
+		contexts = []vclock.Context{f.has, f.compaction.seen}
 	case *records:
 		topic = f.topic
 		for _, a := range f.messages {
@@ -327,10 +344,12 @@ func (r *Replica) check(p *peer, f frame) error {
 	default:
 		return nil
 	}
+
 	nonEmpty := slices.ContainsFunc(contexts, func(c vclock.Context) bool { return !c.IsEmpty() })
 	if nonEmpty && p.views[topic] == nil && len(p.views) >= maxTopics {
 		return fmt.Errorf("%w: peer reports more than %d topics", ErrMalformed, maxTopics)
 	}
+
 	for _, c := range contexts {
 		if n := maxCounter(c, r.cfg.Actor); n > r.counter(topic) {
 			return fmt.Errorf("%w: peer reports message %d from this member in topic %q, but the latest is %d",
@@ -362,6 +381,7 @@ func (r *Replica) handleDigest(p *peer, d *digest) {
 	if d.compaction.round > 0 {
 		r.handleCompaction(p, r.log(d.topic), &d.compaction)
 	}
+
 	l := r.logs[d.topic]
 	if l != nil {
 		d.has = d.has.Minus(l.compacted)
@@ -384,6 +404,7 @@ func (r *Replica) handleDigest(p *peer, d *digest) {
 	if l == nil && !d.has.IsEmpty() {
 		r.log(d.topic)
 	}
+
 	r.dirty[d.topic] = true
 }
 
@@ -404,6 +425,7 @@ func (r *Replica) handleRecords(p *peer, s *records) {
 		}
 		ack[a.Dot.Actor] = r.add(a.Message, a.age) || ack[a.Dot.Actor]
 	}
+
 	for _, o := range r.sortedPeers {
 		if o.connected && ack[o.actor] {
 			o.queueDigest(s.topic)
@@ -412,6 +434,7 @@ func (r *Replica) handleRecords(p *peer, s *records) {
 	if l := r.logs[s.topic]; l != nil && l.source == p {
 		l.pulledAt = r.now
 	}
+
 	r.dirty[s.topic] = true
 }
 

@@ -62,9 +62,12 @@ func (r *Replica) isComplete() bool {
 	if !r.intact() {
 		rest = append(rest, r.cfg.Self.Site)
 	}
-	all, multiSite := true, false
+
+	all := true
+	multiSite := false
 	for _, p := range r.sortedPeers {
-		all, multiSite = all && p.synced, multiSite || p.Site != r.cfg.Self.Site
+		all = all && p.synced
+		multiSite = multiSite || p.Site != r.cfg.Self.Site
 		if !p.caughtUp || !p.intact {
 			rest = append(rest, p.Site)
 		}
@@ -94,7 +97,8 @@ func (r *Replica) remotePeers() (all []*peer) {
 func (r *Replica) updateSynced() {
 	for _, p := range r.sortedPeers {
 		if p.initDone && !p.caughtUp && r.hasAll(p) {
-			p.caughtUp, p.synced = true, true
+			p.caughtUp = true
+			p.synced = true
 		}
 	}
 	unsynced := func(p *peer) bool { return !p.synced }

@@ -36,7 +36,8 @@ var (
 func enter() {
 	mu.Lock()
 	defer mu.Unlock()
-	if running++; running == 1 {
+	running++
+	if running == 1 {
 		procs = runtime.GOMAXPROCS(1)
 	}
 }
@@ -44,7 +45,8 @@ func enter() {
 func leave() {
 	mu.Lock()
 	defer mu.Unlock()
-	if running--; running == 0 {
+	running--
+	if running == 0 {
 		runtime.GOMAXPROCS(procs)
 	}
 }

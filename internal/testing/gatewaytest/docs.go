@@ -35,6 +35,7 @@ func CheckDocs(t *testing.T, file, url string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var all []example
 	for _, m := range examples.FindAllStringSubmatch(string(content), -1) {
 		e := example{commands: strings.ReplaceAll(m[1], "http://127.0.0.1:7421", url)}
@@ -46,6 +47,7 @@ func CheckDocs(t *testing.T, file, url string) {
 	if len(all) < 10 {
 		t.Fatalf("found only %d shell blocks in %s", len(all), file)
 	}
+
 	for i, printed := range run(t, all) {
 		if err := compare(all[i].output, printed); err != nil {
 			t.Errorf("%v\n%sprinted\n%s\nbut the docs show\n%s",
@@ -78,6 +80,7 @@ func run(t *testing.T, all []example) []string {
 	for _, e := range all {
 		fmt.Fprintf(&script, "echo; echo '%s'\n%s", separator, e.commands)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "bash", "-u", "-c", script.String())
@@ -92,10 +95,12 @@ func run(t *testing.T, all []example) []string {
 	if stderr.Len() > 0 {
 		t.Errorf("the examples wrote to stderr (%v): %s", err, stderr.String())
 	}
+
 	printed := strings.Split(string(out), separator+"\n")[1:]
 	if len(printed) != len(all) {
 		t.Fatalf("%d of %d examples ran (%v): %s", len(printed), len(all), err, out)
 	}
+
 	for i := range printed {
 		printed[i] = strings.TrimSpace(printed[i])
 	}
@@ -108,6 +113,7 @@ func compare(want []string, printed string) error {
 	if want == nil {
 		return nil
 	}
+
 	lines := strings.Split(printed, "\n")
 	var missing error
 	found := make([]bool, len(want))

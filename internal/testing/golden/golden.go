@@ -23,6 +23,7 @@ func Check(t *testing.T, file string, got []byte) {
 			t.Fatal(err)
 		}
 	}
+
 	want, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)
@@ -36,7 +37,8 @@ func Check(t *testing.T, file string, got []byte) {
 // releases depend on them, so -update only creates a missing file.
 func Encodings(t *testing.T, name string, encodings ...[]byte) {
 	t.Helper()
-	file, got := filepath.Join("testdata", name+".hex"), []byte{}
+	file := filepath.Join("testdata", name+".hex")
+	got := []byte{}
 	for _, b := range encodings {
 		got = fmt.Appendf(got, "%x\n", b)
 	}

@@ -75,7 +75,8 @@ func (c *conn) Write(b []byte) (n int, err error) {
 		if c.writing && !owner {
 			return time.Time{}, errBlocked
 		}
-		owner, c.writing = true, true
+		owner = true
+		c.writing = true
 		k, err := c.put(b[n:], now)
 		n += k
 		return time.Time{}, err
@@ -118,13 +119,16 @@ func (c *conn) take(b []byte, now time.Time) (n int, at time.Time, err error) {
 	if c.peer.wasReset {
 		return 0, time.Time{}, syscall.ECONNRESET
 	}
+
 	for len(c.queue) > 0 && n < len(b) && !now.Before(c.queue[0].at) {
 		k := copy(b[n:], c.queue[0].data)
 		n += k
-		if c.queue[0].data = c.queue[0].data[k:]; len(c.queue[0].data) == 0 {
+		c.queue[0].data = c.queue[0].data[k:]
+		if len(c.queue[0].data) == 0 {
 			c.queue = c.queue[1:]
 		}
 	}
+
 	switch {
 	case n > 0:
 		c.size -= n
@@ -153,7 +157,9 @@ func (c *conn) put(b []byte, now time.Time) (n int, err error) {
 		}
 		return 0, syscall.EPIPE
 	}
-	if n = min(len(b), window-p.size); n > 0 {
+
+	n = min(len(b), window-p.size)
+	if n > 0 {
 		p.queue = append(p.queue, packet{at: c.arrival(now), data: append([]byte(nil), b[:n]...)})
 		p.size += n
 		p.readable.fire()
@@ -198,7 +204,8 @@ func (c *conn) reset() {
 
 func (c *conn) end(err error) {
 	c.dead = err
-	c.queue, c.size = nil, 0
+	c.queue = nil
+	c.size = 0
 	delete(c.f.conns, c)
 	c.wake()
 	c.peer.wake()

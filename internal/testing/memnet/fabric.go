@@ -104,7 +104,11 @@ func (f *Fabric) Filter(from, to string) {
 
 // Delay sets a link's latency to d plus a random part of jitter. Data is never reordered.
 func (f *Fabric) Delay(from, to string, d, jitter time.Duration) {
-	f.each(func(w direction) { l := f.link(w); l.delay, l.jitter = d, jitter }, direction{from, to})
+	f.each(func(w direction) {
+		l := f.link(w)
+		l.delay = d
+		l.jitter = jitter
+	}, direction{from, to})
 }
 
 // DelayAll applies Delay to all current and future links between different hosts.
@@ -114,7 +118,8 @@ func (f *Fabric) DelayAll(d, jitter time.Duration) {
 	f.defaults = link{delay: d, jitter: jitter}
 	for w, l := range f.links {
 		if w.from != w.to {
-			l.delay, l.jitter = d, jitter
+			l.delay = d
+			l.jitter = jitter
 		}
 	}
 }
@@ -175,7 +180,9 @@ func (f *Fabric) cut(w direction) { f.link(w).cut = true }
 
 func (f *Fabric) heal(w direction) {
 	l := f.link(w)
-	l.cut, l.refuse, l.filter = false, false, false
+	l.cut = false
+	l.refuse = false
+	l.filter = false
 }
 
 func (f *Fabric) link(w direction) *link {
@@ -211,12 +218,14 @@ func (f *Fabric) wait(done <-chan struct{}, at time.Time, signals ...*signal) {
 	if len(signals) > 1 {
 		more = signals[1].ch()
 	}
+
 	var alarm <-chan time.Time
 	if !at.IsZero() {
 		t := time.NewTimer(time.Until(at))
 		defer t.Stop()
 		alarm = t.C
 	}
+
 	f.mu.Unlock()
 	select {
 	case <-some:
@@ -224,6 +233,7 @@ func (f *Fabric) wait(done <-chan struct{}, at time.Time, signals ...*signal) {
 	case <-alarm:
 	case <-done:
 	}
+
 	f.mu.Lock()
 }
 

@@ -54,6 +54,7 @@ func (h *Host) listen(address string) (*listener, error) {
 	if name != "" && name != h.name {
 		return nil, fmt.Errorf("%w on host %s", syscall.EADDRNOTAVAIL, h.name)
 	}
+
 	h.f.mu.Lock()
 	defer h.f.mu.Unlock()
 	h.waitWhilePaused()
@@ -66,6 +67,7 @@ func (h *Host) listen(address string) (*listener, error) {
 	if h.listeners[port] != nil {
 		return nil, syscall.EADDRINUSE
 	}
+
 	l := &listener{host: h, port: port}
 	h.listeners[port] = l
 	return l, nil
@@ -85,15 +87,18 @@ func (h *Host) dial(ctx context.Context, address string) (*conn, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	f := h.f
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.stats.Dials++
-	out, back := f.link(direction{h.name, name}), f.link(direction{name, h.name})
+	out := f.link(direction{h.name, name})
+	back := f.link(direction{name, h.name})
 	connectedAt := time.Now().Add(f.latency(out) + f.latency(back))
 	for {
 		h.waitWhilePaused()
-		target, now := f.hosts[name], time.Now()
+		target := f.hosts[name]
+		now := time.Now()
 		switch {
 		case h.dead:
 			return nil, errCrashed
@@ -133,7 +138,8 @@ func (h *Host) waitWhilePaused() {
 func (h *Host) freePort() int {
 	for {
 		port := h.port
-		if h.port++; h.port > maxPort {
+		h.port++
+		if h.port > maxPort {
 			h.port = firstPort
 		}
 		if h.listeners[port] == nil {
@@ -143,7 +149,8 @@ func (h *Host) freePort() int {
 }
 
 func (h *Host) crash() {
-	h.dead, h.paused = true, false
+	h.dead = true
+	h.paused = false
 	for _, l := range h.listeners {
 		l.end(errCrashed)
 	}

@@ -99,8 +99,10 @@ func (c *fixture) wantPublished(desc string, n int) {
 	if err != nil || len(p.Files) != 2 || p.Files[0].Name != "a b/totals.txt" || p.Files[1].Name != "invoices.csv" {
 		c.Fatalf("%s: got %+v, %v, want two files sorted by name", desc, p, err)
 	}
+
 	for i, name := range []string{"totals", "invoices"} {
-		f, want := p.Files[i], fmt.Sprintf("%s of report %d", name, n)
+		f := p.Files[i]
+		want := fmt.Sprintf("%s of report %d", name, n)
 		content := c.store.Read(c.TB, f.Object)
 		if sum := fmt.Sprintf("%x", sha256.Sum256(content)); string(content) != want ||
 			int64(len(content)) != f.Size || sum != f.SHA256 {
@@ -116,22 +118,26 @@ func publish(c *fixture) {
 		c.publish(g, 7, n)
 		c.wantPublished("published", n)
 	}
+
 	newer := c.open(nil, true)
 	c.must(newer.Claim(c.withToken(8), c.key))
 	if p, err := newer.Published(c.Context(), c.key); p.Token != 8 || p.Scope != c.scope || err != nil {
 		c.Errorf("got %+v, %v, want the token of the claim", p, err)
 	}
+
 	for name, oldHolder := range map[string]Guard{"existing": g, "new": c.open(nil, true)} {
 		if err := oldHolder.Publish(c.withToken(7), c.key, report(3)); !errors.Is(err, guard.ErrStale) ||
 			errors.Is(err, guard.ErrUnknown) {
 			c.Errorf("%s guard with a stale token: got %v, want ErrStale", name, err)
 		}
 	}
+
 	c.wantPublished("after stale writes", 2)
 	c.must(newer.Publish(c.withToken(8), c.key, nil))
 	if p, err := g.Published(c.Context(), c.key); len(p.Files) != 0 || err != nil {
 		c.Errorf("got %+v, %v, want no files", p, err)
 	}
+
 	c.must(newer.Delete(c.withToken(8), c.key))
 	c.wantPublished("deleted", 0)
 }
@@ -147,7 +153,8 @@ func pausedPublisher(c *fixture) {
 		c.publish(c.open(nil, true), 7, 1)
 		inj := new(guardtest.Injector)
 		inj.Plan(faultAt(at, guardtest.Hold))
-		oldHolder, result := c.open(inj, true), make(chan error, 1)
+		oldHolder := c.open(inj, true)
+		result := make(chan error, 1)
 		go func() { result <- oldHolder.Publish(c.withToken(8), c.key, report(2)) }()
 		if !c.arrived(inj, at+1, result) {
 			if at < requests {
@@ -155,7 +162,8 @@ func pausedPublisher(c *fixture) {
 			}
 			return
 		}
-		newer, desc := c.open(nil, true), fmt.Sprintf("request %d held", at)
+		newer := c.open(nil, true)
+		desc := fmt.Sprintf("request %d held", at)
 		c.must(newer.Claim(c.withToken(9), c.key))
 		c.wantPublished(desc, 1)
 		inj.Release()
@@ -199,7 +207,8 @@ func crash(c *fixture) {
 	for passing := range requests {
 		c.next()
 		c.publish(c.open(nil, true), 7, 1)
-		inj, desc := new(guardtest.Injector), fmt.Sprintf("crash after %d requests", passing)
+		inj := new(guardtest.Injector)
+		desc := fmt.Sprintf("crash after %d requests", passing)
 		inj.Plan(func(n int) guardtest.Fault {
 			if n < passing {
 				return guardtest.Pass
@@ -228,25 +237,30 @@ func lostResponses(c *fixture) {
 
 // mixedWithDocuments checks that documents and publications can replace each other at a key.
 func mixedWithDocuments(c *fixture) {
-	g, ctx := c.open(nil, true), c.withToken(7)
+	g := c.open(nil, true)
+	ctx := c.withToken(7)
 	c.must(g.Put(ctx, c.key, []byte("document")))
 	if _, err := g.Published(ctx, c.key); !errors.Is(err, guard.ErrInvalid) {
 		c.Errorf("got %v, want ErrInvalid", err)
 	}
+
 	c.publish(g, 7, 1)
 	c.wantPublished("after a document", 1)
 	if list, err := g.Get(ctx, c.key); err != nil || !bytes.Contains(list, []byte("invoices.csv")) {
 		c.Errorf("got %q, %v, want the list", list, err)
 	}
+
 	c.must(g.Put(ctx, c.key, []byte("again")))
 	if got, err := g.Get(ctx, c.key); string(got) != "again" || err != nil {
 		c.Errorf("got %q, %v", got, err)
 	}
+
 	once := c.store.Open(c.TB, guardtest.Options{Scope: c.scope, WriteOnce: true})
 	c.publish(once, 8, 1)
 	if err := once.Publish(c.withToken(8), c.key, report(2)); !errors.Is(err, guard.ErrAlreadyWritten) {
 		c.Errorf("got %v, want ErrAlreadyWritten", err)
 	}
+
 	c.wantPublished("written once", 1)
 	bad := map[string]io.ReadSeeker{"": strings.NewReader("")}
 	if err := once.Publish(c.withToken(9), c.key, bad); !errors.Is(err, guard.ErrInvalid) {

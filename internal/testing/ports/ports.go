@@ -57,6 +57,7 @@ func lock(first, n int) (release func(), err error) {
 			l.Close()
 		}
 	}
+
 	for port := first; port < first+n; port++ {
 		l, err := net.ListenPacket("udp", Loopback(port-count))
 		if err != nil {

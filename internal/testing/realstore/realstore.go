@@ -44,6 +44,7 @@ func URL(t testing.TB, variable, form string) *url.URL {
 	if os.Getenv(variable) == "" {
 		t.Skip(variable + " is not set")
 	}
+
 	want, _ := url.Parse(form)
 	u, err := url.Parse(os.Getenv(variable))
 	if err == nil {
@@ -53,6 +54,7 @@ func URL(t testing.TB, variable, form string) *url.URL {
 		strings.Count(u.Path, "/") != strings.Count(want.Path, "/") {
 		t.Fatalf("invalid %s: want %s", variable, form) // err may quote a password
 	}
+
 	for name := range u.Query() {
 		if want.RawQuery != "" && !want.Query().Has(name) {
 			t.Fatalf("unknown parameter %q in %s: want %s", name, variable, form)

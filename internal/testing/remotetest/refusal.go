@@ -25,11 +25,13 @@ func Recovers(t *testing.T, s arbiter.Store, end func()) {
 	if tier.Enabled(tier.Soak) {
 		outage = 20 * time.Second
 	}
+
 	var (
 		wg        sync.WaitGroup
 		succeeded atomic.Int32 // since the last failure
 		failure   atomic.Pointer[error]
 	)
+
 	ctx, stop := context.WithCancel(t.Context())
 	defer wg.Wait()
 	defer stop()
@@ -45,6 +47,7 @@ func Recovers(t *testing.T, s arbiter.Store, end func()) {
 			}
 		})
 	}
+
 	time.Sleep(outage)
 	Eventually(t, time.Minute, time.Second, func(context.Context) error {
 		if n := succeeded.Load(); n > 0 || failure.Load() == nil {
@@ -52,6 +55,7 @@ func Recovers(t *testing.T, s arbiter.Store, end func()) {
 		}
 		return nil
 	})
+
 	end()
 	ended := time.Now()
 	Eventually(t, 10*time.Second, time.Second, func(context.Context) error {
@@ -60,6 +64,7 @@ func Recovers(t *testing.T, s arbiter.Store, end func()) {
 		}
 		return nil
 	})
+
 	t.Logf("recovered in %v from: %v", time.Since(ended), *failure.Load())
 }
 
@@ -71,6 +76,7 @@ func RefusingServer(t *testing.T, refuse, accept http.HandlerFunc) (url string, 
 		ended   atomic.Bool
 		refused sync.Map // by the client's address
 	)
+
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
 		time.Sleep(30 * time.Millisecond) // so that most connections are busy at any time
@@ -80,6 +86,7 @@ func RefusingServer(t *testing.T, refuse, accept http.HandlerFunc) (url string, 
 			accept(w, r)
 		}
 	}))
+
 	t.Cleanup(server.Close)
 	return server.URL, func() { ended.Store(true) }
 }

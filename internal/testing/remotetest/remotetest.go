@@ -27,10 +27,12 @@ type Store interface {
 // uses a table or container with the given name.
 func Run(t *testing.T, address string, open func(t *testing.T, via, name string) Store) {
 	p := newProxy(t, address)
-	ctx, s := t.Context(), open(t, p.listener.Addr().String(), "t"+strings.ToLower(rand.Text()))
+	ctx := t.Context()
+	s := open(t, p.listener.Addr().String(), "t"+strings.ToLower(rand.Text()))
 	write := func(ctx context.Context, key string) error {
 		return s.CompareAndSwap(ctx, key, 0, arbiter.Write{Nonce: arbiter.NewNonce(), Data: []byte(key)})
 	}
+
 	within := func(t *testing.T, d time.Duration) context.Context {
 		ctx, cancel := context.WithTimeout(ctx, d)
 		t.Cleanup(cancel)
@@ -48,6 +50,7 @@ func Run(t *testing.T, address string, open func(t *testing.T, via, name string)
 			t.Errorf("got %v", f)
 		}
 	})
+
 	t.Run("Create can be repeated", func(t *testing.T) {
 		if err := errors.Join(s.Create(ctx), write(ctx, "kept"), s.Create(ctx)); err != nil {
 			t.Fatal(err)
@@ -59,6 +62,7 @@ func Run(t *testing.T, address string, open func(t *testing.T, via, name string)
 			t.Errorf("got %v", r.Findings)
 		}
 	})
+
 	t.Run("a timeout drops the connections that a NAT forgot", func(t *testing.T) {
 		p.delay.Store(int64(100 * time.Millisecond)) // so that the calls overlap
 		var wg sync.WaitGroup
@@ -78,6 +82,7 @@ func Run(t *testing.T, address string, open func(t *testing.T, via, name string)
 			t.Errorf("second call: %v", err)
 		}
 	})
+
 	t.Run("a write whose response is lost is recognized", func(t *testing.T) {
 		p.loseResponse.Store(true)
 		if err := write(ctx, "lost"); err != nil || p.loseResponse.Load() {
@@ -92,7 +97,8 @@ func Eventually(t *testing.T, limit, timeout time.Duration, call func(context.Co
 	for end := time.Now().Add(limit); ; time.Sleep(10 * time.Millisecond) {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		err := call(ctx)
-		if cancel(); err == nil {
+		cancel()
+		if err == nil {
 			return
 		} else if time.Now().After(end) {
 			t.Fatal(err)
@@ -114,6 +120,7 @@ func newProxy(t *testing.T, address string) *proxy {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() { listener.Close() })
 	p := &proxy{listener: listener}
 	go func() {
@@ -137,10 +144,12 @@ func newProxy(t *testing.T, address string) *proxy {
 
 func (p *proxy) forward(n int64, to, from net.Conn, response bool) {
 	defer func() {
-		if from.Close(); !response || n > p.forgotten.Load() { // a NAT also loses the server's idle timeout
+		from.Close()
+		if !response || n > p.forgotten.Load() { // a NAT also loses the server's idle timeout
 			to.Close()
 		}
 	}()
+
 	for buffer := make([]byte, 64<<10); ; {
 		size, err := from.Read(buffer)
 		if err != nil || response && p.loseResponse.CompareAndSwap(true, false) {

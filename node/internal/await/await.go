@@ -54,6 +54,7 @@ func Result() (callback fsm.Callback, wait func(context.Context) (table.Result, 
 		result table.Result
 		err    error
 	}
+
 	done := make(chan outcome, 1)
 	callback = func(r table.Result, err error) { done <- outcome{r, err} }
 	wait = func(ctx context.Context) (table.Result, error) {

@@ -102,11 +102,14 @@ func (d *Directory) Hint(m identity.Member) {
 	if m.ServerID == d.self || m.ServerID == "" || m.Address == "" || known && e.StartCount >= m.StartCount {
 		return
 	}
+
 	before := e.Address
 	e.ID, e.Name, e.Address, e.StartCount = m.ServerID, identity.NameOf(m.ServerID), m.Address, m.StartCount
 	if m.SiteKnown {
-		e.Site, e.SiteKnown = m.Site, true
+		e.Site = m.Site
+		e.SiteKnown = true
 	}
+
 	d.entries[m.ServerID] = e
 	d.closeUnused(before)
 }
@@ -118,6 +121,7 @@ func (d *Directory) RecordContact(n *peerv1.Node, change func(*Peer)) {
 	if n.GetServerId() == "" || n.GetServerId() == d.self {
 		return
 	}
+
 	e := d.entries[n.GetServerId()]
 	before := e.Address
 	if n.GetStartCount() >= e.StartCount {
@@ -128,11 +132,13 @@ func (d *Directory) RecordContact(n *peerv1.Node, change func(*Peer)) {
 		e.Stopping = n.GetStopping()
 		e.Leaving = e.Leaving || n.GetLeaving() // an earlier message may arrive late
 	}
+
 	e.LastContact = d.cfg.Clock.Now()
 	e.ProbeFailed = false
 	if change != nil {
 		change(&e)
 	}
+
 	d.entries[e.ID] = e
 	d.closeUnused(before)
 }

@@ -83,12 +83,14 @@ func (d *Directory) Forward(address string) (*transport.Conn, error) {
 		conn.requestedAt = d.cfg.Clock.Now()
 		return conn.Conn, nil
 	}
+
 	conn, err := transport.Dial(transport.DialConfig{
 		Addrs: []string{address}, TLS: d.cfg.TLS, Network: d.cfg.Network, Log: d.cfg.Log, Direct: true,
 	})
 	if err != nil {
 		return nil, err
 	}
+
 	d.forward[address] = &forwardConn{Conn: conn, requestedAt: d.cfg.Clock.Now()}
 	return conn, nil
 }

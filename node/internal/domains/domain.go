@@ -131,6 +131,7 @@ func (d *Domain) run() {
 			d.sleep(wake)
 		}
 	}
+
 	d.end(&leases.UnavailableError{Reason: "the node is stopping"})
 }
 
@@ -140,6 +141,7 @@ func (d *Domain) sleep(until clock.Instant) {
 		lowTokens = d.Lessor.LowTokens()
 		closing = d.manager.closing
 	}
+
 	ctx, cancel := context.WithCancel(d.ctx)
 	defer cancel()
 	defer clock.AfterFunc(d.manager.cfg.Clock, until, cancel).Stop()
@@ -154,7 +156,8 @@ func (d *Domain) send(req *delegation.Request) delegation.Response {
 	ctx, cancel := context.WithTimeout(d.manager.ctx, requestTimeout)
 	defer cancel()
 	resp := d.manager.cfg.Cluster.Send(ctx, req, d.failures)
-	if d.failures++; resp.Err == nil {
+	d.failures++
+	if resp.Err == nil {
 		d.failures = 0
 	}
 	return resp
@@ -220,9 +223,11 @@ func (d *Domain) lose(err error) {
 
 // releaseIfIdle releases the domain after IdleTimeout, and reports whether it did.
 func (d *Domain) releaseIfIdle() bool {
-	now, at := d.manager.cfg.Clock.Now(), d.Lessor.Changes().Position()
+	now := d.manager.cfg.Clock.Now()
+	at := d.Lessor.Changes().Position()
 	if at != d.lastChange || d.watchers.Load() > 0 || d.manager.Demand.requests(d.name) {
-		d.lastChange, d.lastActive = at, now
+		d.lastChange = at
+		d.lastActive = now
 	}
 	if now.Sub(d.lastActive) < IdleTimeout {
 		return false
@@ -230,6 +235,7 @@ func (d *Domain) releaseIfIdle() bool {
 	if _, frozen := d.Lessor.Freeze(true); !frozen {
 		return false
 	}
+
 	d.handOver(nil, false)
 	return true
 }

@@ -193,6 +193,7 @@ func (m *Manager) locate(ctx context.Context, name string) error {
 	}) {
 		return m.redirect(name, string(cached.Attributes)) // it corrects the client if this is stale
 	}
+
 	s, err := m.cfg.Cluster.Get(ctx, name)
 	switch self, _ := m.cfg.Cluster.Members(); {
 	case err != nil:
@@ -269,6 +270,7 @@ func (m *Manager) start(from Handover, limit int, quota *leases.Quota) (d *Domai
 			Resource: "domains on member " + self.Name, Limit: uint64(m.cfg.MaxDomains), Flag: "--max-domains",
 		}
 	}
+
 	need := 1
 	for name := range m.domains {
 		if quota != nil && quota.Match(name) {
@@ -278,6 +280,7 @@ func (m *Manager) start(from Handover, limit int, quota *leases.Quota) (d *Domai
 	if err := quota.Check(leases.QuotaDomains, need, m.cfg.MaxDomains); err != nil {
 		return nil, false, err
 	}
+
 	d = newDomain(m, self, from, ttl)
 	m.domains[from.Name] = d
 	m.running.Go(d.run)

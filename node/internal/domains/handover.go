@@ -155,6 +155,7 @@ func (d *Domain) handOver(successors []Member, needed bool) {
 		d.leave() // the node began to stop meanwhile
 		return
 	}
+
 	d.reportFailure(h, err)
 }
 

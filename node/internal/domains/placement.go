@@ -175,6 +175,7 @@ func (d *Domain) moveWithinSite(site string, successors []Member) (Member, bool)
 	if m.Demand.uses(d.name) {
 		users++
 	}
+
 	for _, o := range successors {
 		if contains(o.Used, d.name) {
 			users++

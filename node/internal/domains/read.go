@@ -68,11 +68,13 @@ func (d *Domain) watch(ctx context.Context, prefix string, from leases.Position,
 	if from == d.from.At && d.from.Token != 0 || from == freePosition && d.from.Token == 0 {
 		from = d.start
 	}
+
 	changes := d.Lessor.Changes()
 	at, err := changes.WatchStart(from)
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(d.ctx, func() { cancel(context.Cause(d.ctx)) })()

@@ -82,6 +82,7 @@ func (c *Config) validate() error {
 	if !printable(c.ServerID, maxServerID) {
 		reject("server ID", c.ServerID, fmt.Sprintf("at most %d bytes of printable UTF-8", maxServerID))
 	}
+
 	c.validateNetwork(reject)
 	return errors.Join(problems...)
 }
@@ -92,6 +93,7 @@ func (c *Config) validateNetwork(reject func(field, value, want string)) {
 		reject("Config.Gossip", c.Bind, "an IP address without a zone, and a port")
 		return
 	}
+
 	local := bind.Addr().Unmap().IsLoopback()
 	if c.Advertise == "" && hostaddr.Wildcard(bind.Addr().String()) {
 		reject("Config.GossipAdvertise",

@@ -62,6 +62,7 @@ func New(cfg Config) (*Gossip, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
+
 	cfg.defaults()
 	g := &Gossip{
 		cfg:      cfg,
@@ -72,9 +73,11 @@ func New(cfg Config) (*Gossip, error) {
 	if cfg.WAN {
 		g.tune.leave = 5 * time.Second
 	}
+
 	self := meta{
 		Cluster: cfg.Cluster, Actor: leases.NewID(), Site: cfg.Site, Address: cfg.Address, ServerID: cfg.ServerID,
 	}
+
 	g.view = newView(self)
 	return g, nil
 }
@@ -86,6 +89,7 @@ func (g *Gossip) Start(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	switch {
@@ -94,17 +98,20 @@ func (g *Gossip) Start(ctx context.Context) error {
 	case g.list != nil:
 		return errors.New("gossip: already started")
 	}
+
 	logger := newLogger(g.cfg.Log)
 	socks, err := openSockets(netip.MustParseAddrPort(g.cfg.Bind), logger, g.tune.allow)
 	if err != nil {
 		return err
 	}
+
 	conf := g.config(socks, advertise)
 	conf.Logger = logger
 	list, err := memberlist.Create(conf)
 	if err != nil {
 		return errors.Join(fmt.Errorf("start gossip: %w", err), socks.Shutdown())
 	}
+
 	g.list = list
 	running, end := context.WithCancel(context.Background())
 	g.end = end
@@ -118,10 +125,12 @@ func (g *Gossip) advertise(ctx context.Context) (netip.AddrPort, error) {
 	if g.cfg.Advertise == "" {
 		return netip.ParseAddrPort(g.cfg.Bind)
 	}
+
 	host, port, err := net.SplitHostPort(g.cfg.Advertise)
 	if err != nil {
 		return netip.AddrPort{}, err
 	}
+
 	ips, err := hostaddr.Lookup(ctx, host)
 	if err != nil {
 		return netip.AddrPort{}, fmt.Errorf("look up the advertised gossip address %s: %w", g.cfg.Advertise, err)
@@ -142,11 +151,13 @@ func (g *Gossip) config(socks *sockets, advertise netip.AddrPort) *memberlist.Co
 		conf = memberlist.DefaultWANConfig()
 		conf.UDPBufferSize = tunnelPacket
 	}
+
 	bind := netip.MustParseAddrPort(g.cfg.Bind)
 	port := uint16(socks.GetAutoBindPort())
 	if advertise.Port() == 0 {
 		advertise = netip.AddrPortFrom(advertise.Addr(), port)
 	}
+
 	g.bound = netip.AddrPortFrom(bind.Addr(), port).String()
 	g.advertised = advertise.String()
 
@@ -160,8 +171,12 @@ func (g *Gossip) config(socks *sockets, advertise netip.AddrPort) *memberlist.Co
 	if g.cfg.Keyring != nil {
 		conf.Keyring = g.cfg.Keyring.ring
 	}
+
 	d := delegate{view: g.view, conflicts: &g.conflicts, rules: g.tune.rules}
-	conf.Delegate, conf.Events, conf.Alive, conf.Conflict = d, d, d, d
+	conf.Delegate = d
+	conf.Events = d
+	conf.Alive = d
+	conf.Conflict = d
 	if g.tune.list != nil {
 		g.tune.list(conf)
 	}
@@ -182,6 +197,7 @@ func (g *Gossip) Close(ctx context.Context) error {
 			g.stop(timeout)
 		}()
 	}
+
 	g.mu.Unlock()
 	select {
 	case <-g.stopped:
@@ -205,15 +221,18 @@ func (g *Gossip) leaveTimeout(ctx context.Context) time.Duration {
 // stop is called once, after closed was set.
 func (g *Gossip) stop(timeout time.Duration) {
 	g.mu.Lock()
-	list, end := g.list, g.end
+	list := g.list
+	end := g.end
 	g.mu.Unlock()
 	if list == nil {
 		return
 	}
+
 	end()
 	if timeout > 0 {
 		g.guarded("leave", func() error { return list.Leave(timeout) })
 	}
+
 	g.guarded("shut down", list.Shutdown)
 	g.running.Wait()
 }

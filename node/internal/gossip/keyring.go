@@ -36,6 +36,7 @@ func NewKeyring(keys ...[]byte) (*Keyring, error) {
 	if len(keys) == 0 || len(keys) > maxKeys {
 		return nil, leases.Invalidf("keyring", fmt.Sprintf("%d keys", len(keys)), "1 to %d keys", maxKeys)
 	}
+
 	for i, key := range keys {
 		if err := validateKey(key); err != nil {
 			return nil, err
@@ -44,6 +45,7 @@ func NewKeyring(keys ...[]byte) (*Keyring, error) {
 			return nil, leases.Invalidf("keyring", Fingerprint(key), "each key once")
 		}
 	}
+
 	ring, err := memberlist.NewKeyring(keys, keys[0])
 	if err != nil {
 		return nil, fmt.Errorf("keyring: %w", err)
@@ -108,11 +110,13 @@ func (k *Keyring) remove(key []byte) error {
 	if at < 0 {
 		return nil
 	}
+
 	for i := len(keys) - 1; i >= at; i-- {
 		if err := k.ring.RemoveKey(keys[i]); err != nil {
 			return fmt.Errorf("remove a key: %w", err)
 		}
 	}
+
 	for _, other := range keys[at+1:] {
 		if err := k.ring.AddKey(other); err != nil {
 			return fmt.Errorf("remove a key: %w", err)
@@ -159,6 +163,7 @@ func readKeys(path string) ([][]byte, error) {
 		return nil, leases.Invalidf("keyring file", path,
 			"a matching checksum; copy the file from another member, or delete its first line if you edited it")
 	}
+
 	var keys [][]byte
 	n := 0
 	for line := range strings.Lines(string(content)) {
@@ -192,6 +197,7 @@ func readSecret(path string) ([]byte, error) {
 		return nil, leases.Invalidf("keyring file", fmt.Sprintf("%s, mode %v", path, mode),
 			"a regular file of mode 0600, because its keys allow impersonating a member")
 	}
+
 	content, err := io.ReadAll(io.LimitReader(f, maxKeyFile+1))
 	if err != nil {
 		return nil, fmt.Errorf("keyring file: %w", err)

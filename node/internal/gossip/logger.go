@@ -29,7 +29,8 @@ type logWriter struct{ to *slog.Logger }
 
 // Write handles one complete line from log.Logger.
 func (w logWriter) Write(b []byte) (int, error) {
-	line, write := strings.TrimSpace(string(b)), w.to.Warn
+	line := strings.TrimSpace(string(b))
+	write := w.to.Warn
 	if tag, rest, ok := strings.Cut(line, "] "); ok && strings.HasPrefix(tag, "[") {
 		line = strings.TrimPrefix(rest, "memberlist: ")
 		// The node itself logs that a member is unreachable.

@@ -38,10 +38,12 @@ func decodeMeta(b []byte) (meta, error) {
 	if len(b) == 0 || b[0] < metaVersion {
 		return meta{}, errors.New("meta: no version")
 	}
+
 	version, b := b[0], b[1:]
 	if len(b) < len(m.Cluster)+len(m.Actor) {
 		return meta{}, errors.New("meta: truncated")
 	}
+
 	b = b[copy(m.Cluster[:], b):]
 	b = b[copy(m.Actor[:], b):]
 	for _, s := range []*string{&m.Site, &m.Address, &m.ServerID} {

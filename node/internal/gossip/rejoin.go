@@ -61,6 +61,7 @@ func (g *Gossip) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 	targets = slices.DeleteFunc(targets, func(address string) bool {
 		return address == g.bound || address == g.advertised
 	})
+
 	rand.Shuffle(len(targets), func(i, j int) { targets[i], targets[j] = targets[j], targets[i] })
 	var tries sync.WaitGroup
 	for _, address := range targets[:min(len(targets), maxRejoinAddrs)] {
@@ -71,6 +72,7 @@ func (g *Gossip) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 			}
 		})
 	}
+
 	tries.Wait()
 }
 

@@ -39,6 +39,7 @@ func openSockets(bind netip.AddrPort, logger *log.Logger, allow func(string) boo
 	if bind.Port() == 0 {
 		tries = bindTries
 	}
+
 	var err error
 	for range tries {
 		var inner *memberlist.NetTransport

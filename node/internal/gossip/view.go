@@ -85,6 +85,7 @@ func (v *view) rejoinTargets(seeds []string) []string {
 	for _, h := range v.members {
 		found[h.Gossip] = true
 	}
+
 	var addresses []string
 	want := func(address string) {
 		if !found[address] {
@@ -92,11 +93,14 @@ func (v *view) rejoinTargets(seeds []string) []string {
 			addresses = append(addresses, address)
 		}
 	}
+
 	for _, address := range seeds {
 		want(address)
 	}
+
 	for name, f := range v.missing {
-		if f.tries++; f.tries > maxTries {
+		f.tries++
+		if f.tries > maxTries {
 			delete(v.missing, name)
 			continue
 		}

@@ -18,6 +18,7 @@ func (le *Lessor) acquire(ctx context.Context, s *session, c leases.AcquireReque
 	if err := s.validate(c); err != nil {
 		return leases.Grant{}, err
 	}
+
 	callback := make(chan acquireResult, 1)
 	pending := s.newAcquire(c, func(g leases.Grant, err error) { callback <- acquireResult{g, err} })
 	if err := le.precheck(ctx, pending); err != nil {
@@ -26,6 +27,7 @@ func (le *Lessor) acquire(ctx context.Context, s *session, c leases.AcquireReque
 	if err := le.start(pending); err != nil {
 		return leases.Grant{}, err
 	}
+
 	select {
 	case a := <-callback:
 		return a.grant, a.err
@@ -44,6 +46,7 @@ func (le *Lessor) precheck(ctx context.Context, c *pendingAcquire) error {
 	if le.authority == nil && c.Wait > 0 {
 		return nil
 	}
+
 	ctx, done := c.session.callContext(ctx)
 	defer done()
 	if le.authority != nil {
@@ -65,6 +68,7 @@ func (le *Lessor) start(c *pendingAcquire) error {
 	if err := le.admit(&c.request, c); err != nil {
 		return err
 	}
+
 	err := le.checkCeiling(c.TTL)
 	if err == nil {
 		err = le.enqueue(c)
@@ -136,6 +140,7 @@ func (le *Lessor) heldError(name string) error {
 	if q != nil {
 		e.Waiters = len(q.waiting)
 	}
+
 	switch l := le.find(name); {
 	case l != nil:
 		e.Holder, e.Since, e.MaxRemaining = l.Owner, l.AcquiredAt, le.replicator.maxRemaining(l)

@@ -19,11 +19,13 @@ func (le *Lessor) Break(ctx context.Context, h leases.Ref, now bool) (leases.Bre
 	if l := le.find(h.Name); !le.cfg.Rules.On(rules.BreakToken) && l != nil {
 		h.Token = l.Token
 	}
+
 	le.cfg.Log.Info("breaking lease", "lease", h.Name, "token", uint64(h.Token), "now", now)
 	r, err := le.proposeAndWait(ctx, table.Op{Kind: table.KindBreak, Name: h.Name, Token: h.Token, Now: now})
 	if err == nil && (r.Outcome == table.Broken || r.Outcome == table.Freed && !r.Lease.Broken) {
 		le.cfg.Metrics.breaks.Inc()
 	}
+
 	switch {
 	case errors.Is(err, leases.ErrGrace):
 		return leases.BreakResult{}, errs.Errorf(leases.ErrUnavailable, "%v", err)

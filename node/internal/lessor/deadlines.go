@@ -50,12 +50,15 @@ func (t *deadlineTracker) track(l *leases.Lease, deadline clock.Instant, waited 
 	if old := t.byName[l.Name]; old != nil { // it was transferred
 		t.forget(old.Ref)
 	}
+
 	var d *leaseDeadline
 	if n := len(t.spare); n > 0 {
-		d, t.spare = t.spare[n-1], t.spare[:n-1]
+		d = t.spare[n-1]
+		t.spare = t.spare[:n-1]
 	} else {
 		d = new(leaseDeadline)
 	}
+
 	*d = leaseDeadline{Ref: l.Ref(), deadline: deadline, waited: waited}
 	t.byName[l.Name] = d
 	t.count(l.Name, 1)
@@ -67,11 +70,13 @@ func (t *deadlineTracker) forget(h leases.Ref) {
 	if d == nil || d.Token != h.Token {
 		return
 	}
+
 	delete(t.byName, h.Name)
 	t.count(h.Name, -1)
 	if d.expiring() {
 		return // proposeExpiry still refers to it
 	}
+
 	heap.Remove(&t.due, d.index)
 	if len(t.spare) < cap(t.spare) {
 		t.spare = append(t.spare, d)

@@ -17,6 +17,7 @@ func (le *Lessor) ServeDelegate(ctx context.Context, op table.Op, proof leases.P
 	if resp.Err = errors.Join(op.Validate(), leases.ValidateDomain(op.Name)); resp.Err != nil {
 		return resp
 	}
+
 	ref := leases.Ref{Name: op.Name, Token: op.Token}
 	switch op.Kind {
 	case table.KindDelegate:
@@ -64,6 +65,7 @@ func (le *Lessor) delegate(ctx context.Context, op table.Op) delegation.Response
 			return delegation.Response{Err: err}
 		}
 	}
+
 	op.AcquiredAt = time.Now()
 	done := make(chan delegation.Response, 1)
 	finish := func(r table.Result, err error) {
@@ -73,12 +75,14 @@ func (le *Lessor) delegate(ctx context.Context, op table.Op) delegation.Response
 		}
 		done <- delegation.Response{Err: le.delegationError(leases.Ref{Name: op.Name, Token: op.Token}, r, err)}
 	}
+
 	le.mu.Lock()
 	if err := le.checkCeiling(op.TTL); err != nil {
 		finish(table.Result{}, err)
 	} else {
 		le.proposeGrant(op, finish)
 	}
+
 	le.mu.Unlock()
 	select {
 	case resp := <-done:

@@ -38,20 +38,24 @@ func (s *domainSession) AcquireNow(c *leases.AcquireRequest) (token tokens.Token
 	if s.validate(*c) != nil {
 		return 0, 0
 	}
+
 	op := table.Op{
 		Kind: table.KindAcquire, Name: c.Name, Session: s.id, Attempt: c.Attempt, TTL: c.TTL,
 		Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: time.Now(), Quota: s.quota(c.Name),
 	}
+
 	le := s.lessor
 	le.mu.Lock()
 	defer le.mu.Unlock()
 	if !s.serving() || le.queues[c.Name] != nil {
 		return 0, 0
 	}
+
 	result, err := s.r.apply(&op)
 	if err != nil || result.Outcome != table.Granted {
 		return 0, 0
 	}
+
 	le.recordGrant(result.Lease, false)
 	return result.Lease.Token, s.r.checked
 }

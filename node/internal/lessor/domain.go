@@ -103,10 +103,13 @@ func (d *Domain) Freeze(onlyEmpty bool) (held []*leases.Lease, frozen bool) {
 func (d *Domain) QuotaUse(quotas []*leases.Quota) []leases.QuotaUse {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	t, limit, flag := &d.r.deadlines, d.r.maxLeases(), memoryFlag
+	t := &d.r.deadlines
+	limit := d.r.maxLeases()
+	flag := memoryFlag
 	if limit == table.MaxDomainLeases {
 		flag = "the number of domains in use"
 	}
+
 	all := []leases.QuotaUse{{Resource: leases.QuotaDomainLeases, Used: len(t.byName), Limit: limit, Flag: flag}}
 	for _, q := range quotas {
 		if d.r.limitedBy(q) && q.Match(d.domain) {
@@ -172,6 +175,7 @@ func (r *domainReplicator) apply(op *table.Op) (none table.Result, err error) {
 			return none, err
 		}
 	}
+
 	op.Epoch = r.epoch
 	result := r.fsm.ApplyOp(*op)
 	switch {
@@ -189,6 +193,7 @@ func (r *domainReplicator) apply(op *table.Op) (none table.Result, err error) {
 			Resource: "leases in domain " + r.lessor.domain, Limit: table.MaxDomainLeases,
 		}
 	}
+
 	r.applied(op.Kind, &result)
 	return result, nil
 }
@@ -221,6 +226,7 @@ func (r *domainReplicator) renew(_ context.Context, session leases.ID, held []le
 	if err := r.checkValid(); err != nil {
 		return nil, err
 	}
+
 	results := make([]error, len(held))
 	for i, h := range held {
 		if l := r.find(h.Name); l != nil && l.Token == h.Token {

@@ -70,7 +70,8 @@ func (le *Lessor) rejectWaiters() bool {
 			c := q.waiting[0]
 			le.cancelWait(c)
 			c.reply(leases.Grant{}, le.draining.reason)
-			if n++; n == maxBatch {
+			n++
+			if n == maxBatch {
 				return true
 			}
 		}

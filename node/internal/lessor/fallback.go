@@ -144,10 +144,12 @@ func (r *fallbackReplicator) list(ctx context.Context, prefix, after string, lim
 	} else if err != nil {
 		return page{}, err
 	}
+
 	p := page{at: leases.Position{Epoch: r.epoch.Epoch}}
 	first, _ := slices.BinarySearchFunc(all, max(prefix, after), func(l *leases.Lease, name string) int {
 		return cmp.Compare(l.Name, name)
 	})
+
 	for _, l := range all[first:] {
 		switch {
 		case l.Name == after:
@@ -205,19 +207,23 @@ func (r *fallbackReplicator) extend(ctx context.Context, ops []table.Op) []error
 		i   int
 		err error
 	}
+
 	began := r.config.Clock.Now()
 	results := make(chan indexedError, len(ops))
 	r.replicator.Extend(ctx, ops, func(i int, result table.Result, err error) {
 		r.countStale(err)
 		results <- indexedError{i, renewalError(leases.Ref{Name: ops[i].Name, Token: ops[i].Token}, result, err)}
 	})
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	oneShard := !slices.ContainsFunc(ops, func(op table.Op) bool {
 		return r.config.Shards.Of(op.Name) != r.config.Shards.Of(ops[0].Name)
 	})
+
 	var partial *time.Timer
-	errs, completed := make([]error, len(ops)), make([]bool, len(ops))
+	errs := make([]error, len(ops))
+	completed := make([]bool, len(ops))
 	for range ops {
 		select {
 		case a := <-results:

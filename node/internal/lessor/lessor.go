@@ -236,10 +236,12 @@ func (le *Lessor) reclaim(
 	if len(proven) == 0 {
 		return results, nil
 	}
+
 	reclaimed, err := le.replicator.reclaim(ctx, s, epoch, proven)
 	if err != nil {
 		return nil, err
 	}
+
 	for i := range results {
 		if results[i] == nil {
 			results[i], reclaimed = reclaimed[0], reclaimed[1:]

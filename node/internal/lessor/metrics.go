@@ -38,11 +38,13 @@ func NewMetrics(set *metrics.Set) *Metrics {
 	set.CounterFunc("grants_total", "Leases granted.", nil, m.sum(func(c *leaseCounts) uint64 {
 		return c.grants.Load()
 	}))
+
 	for reason := leases.ReasonReleased; reason <= leases.ReasonTransferred; reason++ {
 		set.CounterFunc("leases_ended_total", "Leases that ended, by reason.",
 			prometheus.Labels{"reason": reason.String()},
 			m.sum(func(c *leaseCounts) uint64 { return c.ended[reason].Load() }))
 	}
+
 	m.failures = set.CounterVec("acquire_failures_total",
 		"reason", "Acquire requests that failed or had an unknown outcome, by reason.", "exhausted")
 	m.renewals = set.CounterVec("renewals_total", "outcome", "Lease renewals, by outcome.", "renewed")
@@ -102,6 +104,7 @@ func countOutcomes(by *prometheus.CounterVec, success string, n int, results []e
 		by.WithLabelValues("unknown").Add(float64(n))
 		return
 	}
+
 	for _, result := range results {
 		switch {
 		case result == nil:
@@ -115,5 +118,6 @@ func countOutcomes(by *prometheus.CounterVec, success string, n int, results []e
 		}
 		n--
 	}
+
 	by.WithLabelValues(success).Add(float64(n))
 }

@@ -58,7 +58,8 @@ const memoryFlag = "the members' memory limit"
 
 // checkMemory rejects a new lease beyond Limits.Leases, or quota's part of it. The caller must hold mu.
 func (r *ownedTable) checkMemory(op *table.Op, quota *leases.Quota) error {
-	t, limit := &r.deadlines, r.lessor.cfg.Limits.Leases
+	t := &r.deadlines
+	limit := r.lessor.cfg.Limits.Leases
 	switch {
 	case limit == 0 || op.Kind != table.KindAcquire || t.byName[op.Name] != nil:
 		return nil
@@ -94,10 +95,12 @@ func (r *ownedTable) list(ctx context.Context, prefix, after string, limit int) 
 	if err := r.lessor.replicator.confirmRead(ctx, prefix); err != nil {
 		return page{}, err
 	}
+
 	r.fsm.View(func(table *table.Table) {
 		p.at = leases.Position{Epoch: table.Epoch(), Revision: table.Revision()}
 		for l := range table.From(prefix, after) {
-			if p.more = len(p.leases) == limit; p.more {
+			p.more = len(p.leases) == limit
+			if p.more {
 				return
 			}
 			p.leases = append(p.leases, l)

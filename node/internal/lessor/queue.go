@@ -54,6 +54,7 @@ func (le *Lessor) enqueue(c *pendingAcquire) error {
 	if err := le.withdrawnError(c); err != nil {
 		return err
 	}
+
 	q := le.queues[c.Name]
 	if q == nil {
 		q = &waitQueue{}
@@ -67,9 +68,11 @@ func (le *Lessor) enqueue(c *pendingAcquire) error {
 		le.replace(q, old, c)
 		return nil
 	}
+
 	le.lastSeq++
 	c.seq = le.lastSeq
-	l, grace := le.find(c.Name), le.graceError()
+	l := le.find(c.Name)
+	grace := le.graceError()
 	first := l == nil && grace == nil && q.proposed == nil && len(q.waiting) == 0 &&
 		(c.Wait == 0 || !le.yield(q, c.Name))
 	switch {
@@ -108,6 +111,7 @@ func (le *Lessor) addWaiter(q *waitQueue, c *pendingAcquire) error {
 	if err := c.quota.CheckRoom(leases.CountWaiters, le.cfg.Limits.Waiters); err != nil {
 		return err
 	}
+
 	le.insert(q, c)
 	return nil
 }
@@ -121,10 +125,12 @@ func (le *Lessor) insert(q *waitQueue, c *pendingAcquire) {
 	if !le.cfg.Rules.On(rules.FIFO) {
 		i = 0
 	}
+
 	q.waiting = slices.Insert(q.waiting, i, c)
 	if q.byAttempt == nil {
 		q.byAttempt = map[attemptKey]*pendingAcquire{}
 	}
+
 	q.byAttempt[c.key()] = c
 	le.waiters++
 	c.quota.Add(leases.CountWaiters, 1)
@@ -135,6 +141,7 @@ func (le *Lessor) insert(q *waitQueue, c *pendingAcquire) {
 	if !c.waited {
 		c.waited, c.since, c.id = true, le.cfg.Clock.Now(), leases.WaiterID(c.session.id, c.Attempt)
 	}
+
 	le.startWaitTimer(c)
 	c.notifyPosition(i + 1)
 	if i < len(q.waiting)-1 {
@@ -151,6 +158,7 @@ func (le *Lessor) removeAt(q *waitQueue, i int) *pendingAcquire {
 	} else {
 		q.waiting = slices.Delete(q.waiting, i, i+1)
 	}
+
 	delete(q.byAttempt, c.key())
 	le.waiters--
 	c.quota.Add(leases.CountWaiters, -1)
@@ -187,11 +195,16 @@ func (q *waitQueue) seqRange() (first, last uint64) {
 // replace fails old and gives its position to c. The caller must hold mu.
 func (le *Lessor) replace(q *waitQueue, old, c *pendingAcquire) {
 	old.reply(leases.Grant{}, &leases.UnavailableError{Reason: "a retry of this request is waiting in its place"})
-	c.since, c.seq, c.waited, c.id, c.quota = old.since, old.seq, old.waited, old.id, old.quota
+	c.since = old.since
+	c.seq = old.seq
+	c.waited = old.waited
+	c.id = old.id
+	c.quota = old.quota
 	if q.proposed == old {
 		q.proposed = c // the result goes to the latest retry
 		return
 	}
+
 	i := slices.Index(q.waiting, old)
 	q.waiting[i], q.byAttempt[c.key()] = c, c
 	le.startWaitTimer(c)
@@ -204,6 +217,7 @@ func (le *Lessor) startWaitTimer(c *pendingAcquire) {
 	if c.timer != nil || c.Wait == leases.Forever {
 		return
 	}
+
 	c.timer = time.AfterFunc(time.Until(c.until), func() {
 		le.mu.Lock()
 		removed := le.cancelWait(c)
@@ -275,6 +289,7 @@ func (le *Lessor) advance(name string) {
 			go le.repeatGrant(le.removeAt(q, slices.Index(q.waiting, c)), l)
 		}
 	}
+
 	for le.maySubmit(q) && le.find(name) == nil && !le.yield(q, name) {
 		le.submit(q, le.removeAt(q, 0))
 	}
@@ -322,7 +337,8 @@ func (le *Lessor) proposeGrant(op table.Op, callback fsm.Callback) {
 	le.inflight++
 	le.ttls.add(op.TTL)
 	op.Quota.Add(leases.CountInflight, 1)
-	ttl, quota := op.TTL, op.Quota // avoids capturing all of op
+	ttl := op.TTL
+	quota := op.Quota // avoids capturing all of op
 	le.propose(op, func(r table.Result, err error) {
 		le.inflight--
 		quota.Add(leases.CountInflight, -1)
@@ -371,6 +387,7 @@ func (le *Lessor) finishAcquire(q *waitQueue, r table.Result, err error) {
 	} else {
 		c.setFailure(nil)
 	}
+
 	switch {
 	case err == nil && (r.Outcome == table.Granted || r.Outcome == table.Repeated):
 		c.reply(le.grant(c, r), nil)
@@ -386,6 +403,7 @@ func (le *Lessor) finishAcquire(q *waitQueue, r table.Result, err error) {
 	if transient {
 		le.backOff(q, c.Name, retryDelay)
 	}
+
 	le.advance(c.Name)
 }
 

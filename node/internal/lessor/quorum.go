@@ -43,6 +43,7 @@ func (q *quorumChecker) wait(ctx context.Context) (clock.Instant, error) {
 	if !q.rules.On(rules.QuorumCheck) {
 		return q.clock.Now(), nil
 	}
+
 	q.mu.Lock()
 	joined := q.waiting
 	if !q.rules.On(rules.QuorumCheckFreshness) && q.running != nil {
@@ -53,6 +54,7 @@ func (q *quorumChecker) wait(ctx context.Context) (clock.Instant, error) {
 		q.waiting = joined
 		await.Signal(q.wake)
 	}
+
 	q.mu.Unlock()
 	select {
 	case <-joined.done:
@@ -71,12 +73,14 @@ func (q *quorumChecker) run(ctx context.Context, stopped error) {
 			q.runOne(ctx)
 		}
 	}
+
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.waiting != nil {
 		q.waiting.err = stopped
 		close(q.waiting.done)
 	}
+
 	// Later calls to wait fail immediately.
 	q.waiting = &quorumCheck{err: stopped, done: make(chan struct{})}
 	close(q.waiting.done)
@@ -85,11 +89,13 @@ func (q *quorumChecker) run(ctx context.Context, stopped error) {
 func (q *quorumChecker) runOne(ctx context.Context) {
 	q.mu.Lock()
 	current := q.waiting
-	q.waiting, q.running = nil, current
+	q.waiting = nil
+	q.running = current
 	q.mu.Unlock()
 	if current == nil {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, q.timeout)
 	defer cancel()
 	current.start = q.clock.Now()

@@ -99,7 +99,9 @@ func (r *raftReplicator) propose(op table.Op, callback fsm.Callback) error {
 		}
 		op.Kind = table.KindRelease // a transfer that cannot grant only releases (W8)
 	}
-	kind, name := op.Kind, op.Name // avoids capturing all of op
+
+	kind := op.Kind
+	name := op.Name // avoids capturing all of op
 	err := r.proposer.Propose(op, func(result table.Result, err error) {
 		le := r.lessor
 		le.mu.Lock()
@@ -188,11 +190,13 @@ func (r *raftReplicator) maybeBumpEpoch() {
 	if r.lessor.authority != nil {
 		return
 	}
+
 	var epoch, counter uint32
 	r.fsm.View(func(table *table.Table) { epoch, counter = table.Epoch(), table.Counter() })
 	if counter < tokens.MaxCounter/2 || r.bumped == epoch {
 		return
 	}
+
 	r.bumped = epoch
 	le := r.lessor
 	le.cfg.Log.Info("half of the epoch's tokens are used; starting a new epoch", "epoch", epoch+1)
@@ -200,6 +204,7 @@ func (r *raftReplicator) maybeBumpEpoch() {
 		r.bumped = 0 // the next grant tries again
 		le.cfg.Log.Warn("failed to raise the epoch", "err", err)
 	}
+
 	err := r.proposer.Propose(table.Op{Kind: table.KindBump, Epoch: epoch + 1}, func(_ table.Result, err error) {
 		if err != nil {
 			le.mu.Lock()
@@ -218,11 +223,13 @@ func (le *Lessor) RaiseEpoch(ctx context.Context, to uint32) error {
 	if !ok {
 		return &leases.UnavailableError{Reason: "the cluster has just switched to fallback mode"}
 	}
+
 	var epoch uint32
 	r.fsm.View(func(t *table.Table) { epoch = t.Epoch() })
 	if epoch >= to {
 		return nil
 	}
+
 	result, err := await.Propose(ctx, r.proposer, table.Op{Kind: table.KindBump, Epoch: to})
 	// StaleEpoch means that a concurrent bump got there first.
 	if err == nil && result.Outcome != table.Bumped && result.Outcome != table.StaleEpoch {

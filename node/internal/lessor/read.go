@@ -15,6 +15,7 @@ func (le *Lessor) Get(ctx context.Context, name string) (leases.State, error) {
 	if err := le.replicator.confirmRead(ctx, name); err != nil {
 		return leases.State{}, err
 	}
+
 	le.mu.Lock()
 	defer le.mu.Unlock()
 	s := leases.State{Name: name}
@@ -27,6 +28,7 @@ func (le *Lessor) Get(ctx context.Context, name string) (leases.State, error) {
 	case le.ctx.Err() != nil: // the table may have been reset
 		return leases.State{}, le.stoppedError()
 	}
+
 	s.Last, s.Waiters = last, le.queueLength(name)
 	return s, nil
 }
@@ -52,10 +54,12 @@ func (le *Lessor) List(ctx context.Context, prefix, after string, limit int) (le
 	if err := le.checkGraceEnded(); err != nil {
 		return leases.Page{}, err
 	}
+
 	found, err := le.replicator.list(ctx, prefix, after, limit)
 	if err != nil {
 		return leases.Page{}, err
 	}
+
 	p := leases.Page{At: found.at}
 	for _, l := range found.leases {
 		le.mu.Lock() // for one lease at a time, so that grants do not wait for the whole page
@@ -75,12 +79,14 @@ func (le *Lessor) Queue(ctx context.Context, name string) ([]leases.Waiter, erro
 	if err := le.replicator.confirmRead(ctx, name); err != nil {
 		return nil, err
 	}
+
 	le.mu.Lock()
 	defer le.mu.Unlock()
 	q := le.queues[name]
 	if q == nil {
 		return nil, nil
 	}
+
 	now := le.cfg.Clock.Now()
 	waiters := make([]leases.Waiter, len(q.waiting))
 	for i, c := range q.waiting {
@@ -144,6 +150,7 @@ func (le *Lessor) leaseUse(quotas []*leases.Quota) (all []leases.QuotaUse) {
 	if len(quotas) == 0 || shards.Count == 0 && le.cfg.Limits.Leases == 0 {
 		return nil
 	}
+
 	held := le.replicator.all()
 	for _, q := range quotas {
 		if shards.Count == 0 {

@@ -28,6 +28,7 @@ func (r *raftReplicator) renewInWindow(ctx context.Context, session leases.ID, h
 	if err != nil {
 		return nil, err
 	}
+
 	var rejected []leases.Ref
 	for i, err := range results {
 		if err != nil {
@@ -37,6 +38,7 @@ func (r *raftReplicator) renewInWindow(ctx context.Context, session leases.ID, h
 	if len(rejected) == 0 {
 		return results, nil
 	}
+
 	confirmed, err := r.confirmRejections(ctx, session, rejected)
 	for i, rejection := range results {
 		switch {
@@ -70,6 +72,7 @@ func (r *raftReplicator) extend(session leases.ID, held []leases.Ref, start cloc
 	if err := r.checkWindow(); err != nil {
 		return nil, err
 	}
+
 	now := le.cfg.Clock.Now()
 	results := make([]error, len(held))
 	for i, h := range held {
@@ -80,7 +83,8 @@ func (r *raftReplicator) extend(session leases.ID, held []leases.Ref, start cloc
 
 // extendOne must be called with mu held.
 func (r *ownedTable) extendOne(session leases.ID, h leases.Ref, start, now clock.Instant) error {
-	w, l := r.deadlines.byName[h.Name], r.find(h.Name)
+	w := r.deadlines.byName[h.Name]
+	l := r.find(h.Name)
 	switch {
 	case l == nil || l.Token != h.Token || l.Session != session:
 		return notHeld(h, r.endRecord(h))
@@ -94,6 +98,7 @@ func (r *ownedTable) extendOne(session leases.ID, h leases.Ref, start, now clock
 	if moved := start.Add(leases.AddDrift(l.TTL)); w.deadline.Before(moved) {
 		w.deadline = moved
 	}
+
 	w.waited = false
 	return nil
 }

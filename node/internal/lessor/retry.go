@@ -26,6 +26,7 @@ func (le *Lessor) repeatGrant(c *pendingAcquire, found *leases.Lease) {
 	if err == nil && le.authority != nil && le.authority.WaitToAcknowledge(c.session.ctx) != nil {
 		err = await.Unknown(c.session.ctx)
 	}
+
 	le.mu.Lock()
 	defer le.mu.Unlock()
 	l := le.find(c.Name)

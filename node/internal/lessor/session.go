@@ -40,6 +40,7 @@ func (le *Lessor) Open(
 	if r, ok := le.replicator.(*fallbackReplicator); ok {
 		info.Shards = r.config.Shards.Count
 	}
+
 	s := &session{lessor: le, id: id, info: info, events: events, quota: quota, pending: map[*request]*pendingAcquire{}}
 	s.ctx, s.cancel = context.WithCancelCause(le.ctx)
 	le.mu.Lock()
@@ -51,6 +52,7 @@ func (le *Lessor) Open(
 	if le.sessions[id] == nil {
 		le.sessions[id] = map[*session]struct{}{}
 	}
+
 	le.sessions[id][s] = struct{}{}
 	context.AfterFunc(s.ctx, s.failPending)
 	return s, nil
@@ -208,7 +210,8 @@ func (s *session) failBatch() bool {
 	le := s.lessor
 	le.mu.Lock()
 	defer le.mu.Unlock()
-	stopped, n := le.ctx.Err() != nil, 0
+	stopped := le.ctx.Err() != nil
+	n := 0
 	for r, c := range s.pending {
 		switch removed := c != nil && le.cancelWait(c); {
 		case removed && stopped:
@@ -218,7 +221,8 @@ func (s *session) failBatch() bool {
 		default:
 			continue
 		}
-		if n++; n == maxBatch {
+		n++
+		if n == maxBatch {
 			return true
 		}
 	}
@@ -265,6 +269,7 @@ func (s *session) validate(c leases.AcquireRequest) error {
 	if err := le.checkDomain(c.Name); err != nil {
 		return err
 	}
+
 	switch limit := le.cfg.Limits.TTL; {
 	case limit == 0 || c.TTL <= limit:
 	case le.domain != "":

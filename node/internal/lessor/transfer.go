@@ -20,10 +20,12 @@ func (le *Lessor) transfer(ctx context.Context, session leases.ID, h leases.Ref,
 	if to.IsZero() {
 		return false, &leases.InvalidError{Field: "to", Value: "none", Want: "the ID of a waiter for the lease"}
 	}
+
 	callback, wait := await.Result()
 	if !le.proposeTransfer(session, h, to, callback) {
 		return false, le.release(ctx, session, h)
 	}
+
 	r, err := wait(ctx)
 	if err == nil && r.Outcome == table.Transferred {
 		return true, nil
@@ -36,18 +38,23 @@ func (le *Lessor) transfer(ctx context.Context, session leases.ID, h leases.Ref,
 func (le *Lessor) proposeTransfer(session leases.ID, h leases.Ref, to leases.ID, callback fsm.Callback) bool {
 	le.mu.Lock()
 	defer le.mu.Unlock()
-	q, l := le.queues[h.Name], le.find(h.Name)
+	q := le.queues[h.Name]
+	l := le.find(h.Name)
 	if q == nil || q.proposed != nil || l == nil || l.Token != h.Token || l.Session != session {
 		return false // a delayed duplicate must not disturb the queue
 	}
+
 	i := slices.IndexFunc(q.waiting, func(c *pendingAcquire) bool { return c.id == to })
 	if i < 0 {
 		return false
 	}
+
 	successor := le.removeAt(q, i)
 	q.proposed = successor
 	op := successor.op(table.KindTransfer)
-	op.Session, op.Successor, op.Token = session, successor.session.id, h.Token
+	op.Session = session
+	op.Successor = successor.session.id
+	op.Token = h.Token
 	le.proposeGrant(op, func(r table.Result, err error) {
 		le.finishTransfer(q, r, err)
 		callback(r, err)
@@ -73,5 +80,6 @@ func (le *Lessor) finishTransfer(q *waitQueue, r table.Result, err error) {
 	default:
 		le.insert(q, successor)
 	}
+
 	le.advance(successor.Name)
 }

@@ -8,7 +8,8 @@ type ttlCounts map[time.Duration]int
 func (t ttlCounts) add(ttl time.Duration) { t[ttl]++ }
 
 func (t ttlCounts) remove(ttl time.Duration) {
-	if t[ttl]--; t[ttl] == 0 {
+	t[ttl]--
+	if t[ttl] == 0 {
 		delete(t, ttl)
 	}
 }

@@ -69,12 +69,15 @@ func (l *turnList) mustYield(name string) bool {
 	if i < 0 || l.turns[i].Lessor == l.r.id {
 		return false
 	}
-	first, now := l.turns[i], l.r.config.Clock.Now()
+
+	first := l.turns[i]
+	now := l.r.config.Clock.Now()
 	if since, ok := l.offered[first]; !ok {
 		l.offered[first] = now
 	} else if now.Sub(since) >= turnTimeout {
 		l.missed[first] = true
 	}
+
 	l.want(name)
 	return true
 }
@@ -115,7 +118,8 @@ func (l *turnList) granted(name string) {
 
 // refresh updates the list in the background.
 func (l *turnList) refresh() {
-	if l.outdated = true; !l.updating {
+	l.outdated = true
+	if !l.updating {
 		l.updating = true
 		l.r.replicator.Go(l.updateLoop)
 	}
@@ -152,26 +156,31 @@ func (l *turnList) wait(ctx context.Context) error {
 func (l *turnList) update(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, turnTimeout)
 	defer cancel()
-	cfg, mu := &l.r.config, &l.r.lessor.mu
+	cfg := &l.r.config
+	mu := &l.r.lessor.mu
 	reg, err := cfg.Store.Load(ctx, l.key)
 	if err != nil {
 		return err
 	}
+
 	var found []turn
 	if json.Unmarshal(reg.Data, &found) != nil {
 		found = nil // the register is new or damaged
 	}
+
 	mu.Lock()
 	next := l.edit(found)
 	mu.Unlock()
 	if slices.Equal(next, found) {
 		return nil
 	}
+
 	data, _ := json.Marshal(next)
 	write := arbiter.Write{Nonce: arbiter.NewNonce(), By: cfg.By, Data: data}
 	if err := cfg.Store.CompareAndSwap(ctx, l.key, reg.Version, write); err != nil {
 		return err
 	}
+
 	mu.Lock()
 	defer mu.Unlock()
 	l.record(next)

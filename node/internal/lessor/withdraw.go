@@ -20,6 +20,7 @@ func (le *Lessor) withdraw(ctx context.Context, session leases.ID, name string, 
 	if attempt.IsZero() {
 		return &leases.InvalidError{Field: "attempt", Value: "none", Want: "16 random bytes"}
 	}
+
 	le.mu.Lock()
 	le.withdrawn.add(attemptKey{session, attempt}, le.cfg.Clock.Now())
 	if q := le.queues[name]; q != nil {
@@ -27,6 +28,7 @@ func (le *Lessor) withdraw(ctx context.Context, session leases.ID, name string, 
 			c.reply(leases.Grant{}, &leases.NotHeldError{Name: name, Reason: leases.ReasonWithdrawn})
 		}
 	}
+
 	le.mu.Unlock()
 	_, err := le.proposeAndWait(ctx, table.Op{Kind: table.KindWithdraw, Name: name, Session: session, Attempt: attempt})
 	if errors.Is(err, leases.ErrGrace) {

@@ -90,6 +90,7 @@ func (c *appendConn) readRequest() (*raft.AppendEntriesRequest, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	req := new(raft.AppendEntriesRequest)
 	req.ProtocolVersion = raft.ProtocolVersion(r.Uint32("protocol version"))
 	readUvarints(&r, &req.Term, &req.PrevLogEntry, &req.PrevLogTerm, &req.LeaderCommitIndex)
@@ -110,6 +111,7 @@ func checkEntries(req *raft.AppendEntriesRequest) (err error) {
 			err = fmt.Errorf("%w: %v", errMalformed, p)
 		}
 	}()
+
 	for i, e := range req.Entries {
 		switch want := req.PrevLogEntry + uint64(i) + 1; {
 		case e.Index != want:
@@ -174,7 +176,8 @@ func (c *splitConn) Read(p []byte) (int, error) {
 	if c.started || n == 0 {
 		return n, err
 	}
-	if c.started = true; p[0] != appendPreface {
+	c.started = true
+	if p[0] != appendPreface {
 		return n, err
 	}
 	rest := io.MultiReader(bytes.NewReader(p[1:n]), c.Conn)

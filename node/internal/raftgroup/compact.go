@@ -53,7 +53,8 @@ func (g *Group) compactLoop() {
 			return
 		}
 		// Raft counts an entry only after the store has it.
-		last, shorter := max(g.Raft.LastIndex(), g.segments.end.Load()), normal
+		last := max(g.Raft.LastIndex(), g.segments.end.Load())
+		shorter := normal
 		shorter.TrailingLogs = min(normal.TrailingLogs, last-min(ends[0], last))
 		copy(ends[:], ends[1:])
 		ends[retainedSegments-1] = last

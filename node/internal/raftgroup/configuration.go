@@ -67,6 +67,7 @@ func (c *configurations) get(commitIndex func() uint64) (latest, committed Confi
 	if n == 0 {
 		return c.snapshot, c.snapshot
 	}
+
 	latest = c.logged[n-1]
 	latest.Committed = latest.Index <= commitIndex()
 	switch {
@@ -84,11 +85,13 @@ func (c *configurations) load(logs raft.LogStore, snapshots raft.SnapshotStore) 
 	if err != nil {
 		return err
 	}
+
 	var covered uint64
 	if len(metas) > 0 {
 		covered = metas[0].Index
 		c.compact(covered, metas[0].Configuration, metas[0].ConfigurationIndex)
 	}
+
 	last, err := logs.LastIndex()
 	for i := covered + 1; err == nil && i <= last; i++ {
 		var entry raft.Log

@@ -76,6 +76,7 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 	if err != nil {
 		return nil, errors.Join(err, g.closeStorage())
 	}
+
 	notify := make(chan bool, 1)
 	g.ctx, g.stop = context.WithCancel(ctx)
 	g.stopped = make(chan struct{})
@@ -87,6 +88,7 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 	if cfg.Rules.On(rules.LeaderStored) {
 		g.transport.awaitStored = g.log.awaitStored
 	}
+
 	err = g.watchdog.Run(func() (err error) {
 		if cfg.Bootstrap {
 			if err := g.bootstrapLog(logs); err != nil {
@@ -109,6 +111,7 @@ func Start(ctx context.Context, cfg Config) (*Group, error) {
 		g.stop()
 		return nil, errors.Join(fmt.Errorf("start Raft: %w", err), g.transport.Close(), g.closeStorage())
 	}
+
 	g.transport.group.Store(g)
 	g.shutdown = sync.OnceValue(g.Raft.Shutdown)
 	g.loops.Go(func() { g.watchLeadership(notify) })
@@ -146,7 +149,9 @@ func (g *Group) raftConfig(notify chan<- bool) *raft.Config {
 	c.HeartbeatTimeout = g.cfg.ElectionTimeout / 2
 	c.LeaderLeaseTimeout = g.cfg.ElectionTimeout / 2
 	c.CommitTimeout = min(50*time.Millisecond, g.cfg.ElectionTimeout/10)
-	c.SnapshotInterval, c.SnapshotThreshold, c.TrailingLogs = snapshotInterval, snapshotThreshold, trailingLogs
+	c.SnapshotInterval = snapshotInterval
+	c.SnapshotThreshold = snapshotThreshold
+	c.TrailingLogs = trailingLogs
 	c.ShutdownOnRemove = false
 	c.NotifyCh = notify
 	c.Logger = NewLogger(g.cfg.Log)
@@ -256,11 +261,13 @@ func (g *Group) Close(ctx context.Context) error {
 	if err == nil {
 		err = g.log.awaitIdle(ctx)
 	}
+
 	g.stop()
 	g.loops.Wait()
 	if err != nil {
 		return fmt.Errorf("timed out waiting for Raft to shut down: %w", err)
 	}
+
 	g.closeOnce.Do(func() { g.closeErr = errors.Join(g.transport.Close(), g.closeStorage()) })
 	return g.closeErr
 }

@@ -47,6 +47,7 @@ func (l *overlappedLog) startWrite(entries []*raft.Log) (started bool) {
 	if len(entries) == 0 || slices.ContainsFunc(entries, func(e *raft.Log) bool { return e.Type != raft.LogCommand }) {
 		return false
 	}
+
 	// A heartbeat can depose the leader and save a term in another goroutine. With the lock, either
 	// this call sees the new state, or that one sees this write.
 	l.mu.Lock()
@@ -54,6 +55,7 @@ func (l *overlappedLog) startWrite(entries []*raft.Log) (started bool) {
 	if !l.needsFollower() {
 		return false
 	}
+
 	w := &pendingWrite{first: entries[0].Index, done: make(chan struct{})}
 	l.latest = w
 	go func() {

@@ -12,15 +12,18 @@ func (t *transport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAd
 	if d, _ := t.distance(id); d == 0 {
 		return nil, raft.ErrPipelineReplicationNotSupported
 	}
+
 	c, err := t.conn(id, target)
 	if err != nil {
 		return nil, err
 	}
+
 	p := &pipeline{
 		conn: c, timeout: t.timeout, holdAck: t.holdAck, responses: make(chan raft.AppendFuture),
 		pending: make(chan *exchange, maxPipelined-1), // receive holds one more
 		failed:  make(chan struct{}), closed: make(chan struct{}),
 	}
+
 	go func() {
 		p.err = p.receive()
 		close(p.failed)
@@ -63,11 +66,13 @@ func (p *pipeline) AppendEntries(
 		return nil, p.err
 	default:
 	}
+
 	select {
 	case <-p.failed:
 		return nil, p.err
 	case p.pending <- &exchange{time.Now(), req, resp}:
 	}
+
 	_ = p.conn.SetWriteDeadline(time.Now().Add(p.timeout))
 	return nil, p.conn.writeRequest(req)
 }

@@ -73,11 +73,13 @@ func (s *streamLayer) Accept() (net.Conn, error) {
 	case <-s.cfg.ListenerClosed:
 		return nil, net.ErrClosed
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.ended {
 		return nil, errors.Join(net.ErrClosed, conn.Close())
 	}
+
 	s.open.Add(1)
 	c := &trackedConn{Conn: conn, streams: s}
 	c.done = sync.OnceFunc(func() { s.untrack(c) })

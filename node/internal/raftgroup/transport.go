@@ -72,6 +72,7 @@ func newTransport(cfg raft.NetworkTransportConfig) *transport {
 		stream: cfg.Stream, timeout: cfg.Timeout, rpcs: make(chan raft.RPC), closed: make(chan struct{}),
 		peers: map[raft.ServerID]*peer{}, awaitStored: func(uint64) error { return nil },
 	}
+
 	cfg.Stream = splitLayer{cfg.Stream, t}
 	t.NetworkTransport = raft.NewNetworkTransportWithConfig(&cfg)
 	go func() {
@@ -148,24 +149,32 @@ func (t *transport) update(id raft.ServerID, f func(*peer)) {
 			delete(t.peers, other)
 		}
 	}
+
 	p := t.peers[id]
 	if p == nil {
 		p = new(peer)
 		t.peers[id] = p
 	}
+
 	p.used = now
 	f(p)
 }
 
 // conn takes the peer's idle connection, or dials.
 func (t *transport) conn(id raft.ServerID, target raft.ServerAddress) (c *appendConn, err error) {
-	if t.update(id, func(p *peer) { c, p.idle = p.idle, nil }); c != nil {
+	t.update(id, func(p *peer) {
+		c = p.idle
+		p.idle = nil
+	})
+	if c != nil {
 		return c, nil
 	}
+
 	conn, err := t.stream.Dial(target, t.timeout)
 	if err != nil {
 		return nil, err
 	}
+
 	_ = conn.SetDeadline(time.Now().Add(t.timeout)) // fails only if the write does
 	if _, err := conn.Write([]byte{appendPreface}); err != nil {
 		_ = conn.Close()
@@ -181,6 +190,7 @@ func (t *transport) AppendEntries(
 	if req.PrevLogEntry == 0 && len(req.Entries) == 0 {
 		return t.heartbeat(id, target, req, resp)
 	}
+
 	c, err := t.conn(id, target)
 	if err != nil {
 		c, err = t.redial(id, target, req.Term, err)
@@ -188,6 +198,7 @@ func (t *transport) AppendEntries(
 	if err != nil {
 		return err
 	}
+
 	_ = c.SetDeadline(time.Now().Add(t.timeout))
 	if err = c.writeRequest(req); err == nil {
 		err = c.readResponse(resp)
@@ -196,6 +207,7 @@ func (t *transport) AppendEntries(
 		_ = c.Close()
 		return err
 	}
+
 	t.update(id, func(p *peer) { p.setIdle(c) })
 	return t.holdAck(req, resp)
 }
@@ -218,7 +230,8 @@ func (t *transport) redial(
 // transfer to that peer would block Raft, which rejects every write meanwhile.
 func (g *Group) TransferLeadership(ctx context.Context, s raft.Server) error {
 	var redialing bool
-	if g.transport.update(s.ID, func(p *peer) { redialing = p.redialing }); redialing {
+	g.transport.update(s.ID, func(p *peer) { redialing = p.redialing })
+	if redialing {
 		return fmt.Errorf("%s accepts no Raft connection", s.ID)
 	}
 	return await.Future(ctx, g.Raft.LeadershipTransferToServer(s.ID, s.Address))
@@ -246,7 +259,8 @@ func (t *transport) heartbeat(
 	sent := time.Now()
 	err := t.NetworkTransport.AppendEntries(id, target, req, resp)
 	t.update(id, func(p *peer) {
-		if p.down = err != nil; !p.down {
+		p.down = err != nil
+		if !p.down {
 			p.samples[p.count%len(p.samples)] = time.Since(sent)
 			p.count++
 		}

@@ -88,6 +88,7 @@ func (s checkpointBackend) Put(
 		s.cfg.Journal.RecordRejected(p, err)
 		return peers.Receipt{}, err
 	}
+
 	ctx, stop := s.callContext(ctx)
 	defer stop()
 	if m := s.watermarks(); m != nil {
@@ -95,6 +96,7 @@ func (s checkpointBackend) Put(
 	} else {
 		r, err = s.put(ctx, p, strict(want))
 	}
+
 	s.cfg.Journal.RecordRejected(p, err)
 	return s.writeResponse(r, err)
 }
@@ -141,6 +143,7 @@ func (s checkpointBackend) Drop(
 	if err := s.cfg.Tokens.Verify(ctx, d.Key.Lease, d.Token, d.Proof); err != nil {
 		return peers.Receipt{}, err
 	}
+
 	ctx, stop := s.callContext(ctx)
 	defer stop()
 	r, err := s.confirm(ctx, d.Key, func(done func(peers.Receipt, error)) func() {
@@ -156,6 +159,7 @@ func (s checkpointBackend) Get(
 	if err := checkpoints.ValidateKey(k); err != nil {
 		return checkpoints.ReadResult{}, err
 	}
+
 	ctx, stop := s.callContext(ctx)
 	defer stop()
 	read := func(done func(checkpoints.ReadResult)) func() { return s.checkpoints.Read(k, r.Seen, r.Complete, done) }
@@ -165,6 +169,7 @@ func (s checkpointBackend) Get(
 			return s.checkpoints.ReadWithWatermark(k, r.Seen, watermark, done)
 		}
 	}
+
 	f := request(ctx, s.links, read)
 	if !r.Complete && len(f.Missing) > 0 {
 		return f, &peers.BehindError{Missing: f.Missing}
@@ -177,6 +182,7 @@ func (s checkpointBackend) List(ctx context.Context, l checkpoints.ListRequest) 
 	if err := l.Validate(); err != nil {
 		return page, err
 	}
+
 	synced := func() ([]string, bool) { // an earlier list could silently omit keys
 		missing := s.InitialUnsynced()
 		return missing, len(missing) == 0
@@ -184,11 +190,13 @@ func (s checkpointBackend) List(ctx context.Context, l checkpoints.ListRequest) 
 	if err := s.awaitCaughtUp(ctx, synced); err != nil {
 		return page, err
 	}
+
 	keys := s.keys(l.Prefix, l.After, l.Deleted, l.Limit+1)
 	if len(keys) > l.Limit {
 		keys = keys[:l.Limit]
 		page.Next = keys[l.Limit-1]
 	}
+
 	for _, v := range s.views(keys) {
 		listed := checkpoints.ListEntry{View: v}
 		if v.Winner != nil {
@@ -240,6 +248,7 @@ func (s checkpointBackend) Watch(ctx context.Context, prefix string, on func(*ch
 	if err := leases.ValidateList(prefix, "", 1); err != nil {
 		return err
 	}
+
 	ctx, stop := await.CallContext(ctx, s.ctx, s.cfg.Name)
 	defer stop()
 	f, unsubscribe := s.keyChanges.subscribe(func(k checkpoints.Key) bool { return strings.HasPrefix(k.Lease, prefix) })
@@ -250,6 +259,7 @@ func (s checkpointBackend) Watch(ctx context.Context, prefix string, on func(*ch
 	if err := on(nil); err != nil {
 		return err
 	}
+
 	for {
 		keys, err := s.keyChanges.take(ctx, f)
 		if err != nil {

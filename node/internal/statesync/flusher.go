@@ -154,6 +154,7 @@ func (f *flusher) flush() error {
 		}
 		entries = entries[n:]
 	}
+
 	for n := chunkLen(records); n < len(records); n = chunkLen(records) {
 		if err := f.write("", records[:n]); err != nil {
 			return err
@@ -163,6 +164,7 @@ func (f *flusher) flush() error {
 	if err := f.write(owner, records, entries...); err != nil {
 		return err
 	}
+
 	f.lock(func() {
 		close(f.writing.done)
 		f.writing = nil
@@ -172,7 +174,8 @@ func (f *flusher) flush() error {
 
 func (f *flusher) takeBatch() (owner string, records []savefile.Record, entries []topicsync.Entry) {
 	f.lock(func() {
-		f.writing, f.next = f.next, nil
+		f.writing = f.next
+		f.next = nil
 		for k := range f.writing.keys {
 			records = append(records, savefile.Record{Key: k, State: f.state(k)})
 		}

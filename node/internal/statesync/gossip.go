@@ -39,7 +39,8 @@ type gossiper struct {
 func (g *gossiper) run() {
 	s := g.syncer
 	for s.ctx.Err() == nil {
-		cluster, pause := s.cfg.Membership.Identity().Cluster, s.cfg.ElectionTimeout/4
+		cluster := s.cfg.Membership.Identity().Cluster
+		pause := s.cfg.ElectionTimeout / 4
 		if !cluster.IsZero() {
 			err := g.start(cluster)
 			if err == nil || errors.Is(err, leases.ErrClosed) {
@@ -55,16 +56,20 @@ func (g *gossiper) run() {
 func (g *gossiper) start(cluster leases.ID) error {
 	s := g.syncer
 	cfg := s.cfg.Gossip(cluster)
-	cfg.ServerID, cfg.Seeds, cfg.Log = s.cfg.Membership.Identity().ServerID(), s.cfg.Membership.GossipSeeds, s.cfg.Log
+	cfg.ServerID = s.cfg.Membership.Identity().ServerID()
+	cfg.Seeds = s.cfg.Membership.GossipSeeds
+	cfg.Log = s.cfg.Log
 	pool, err := gossip.New(cfg)
 	if err != nil {
 		return err
 	}
+
 	g.mu.Lock()
 	if g.closed {
 		g.mu.Unlock()
 		return leases.ErrClosed
 	}
+
 	g.gossip = pool
 	g.mu.Unlock()
 	if err := pool.Start(s.ctx); err != nil {
@@ -73,6 +78,7 @@ func (g *gossiper) start(cluster leases.ID) error {
 		g.mu.Unlock()
 		return err
 	}
+
 	s.cfg.Log.Info("gossip started", "address", pool.Address())
 	return nil
 }

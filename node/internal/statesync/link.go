@@ -60,6 +60,7 @@ func (l *linkSet) connect(p *remote) error {
 	if address == "" {
 		return unknownAddress(p.id)
 	}
+
 	conn, err := l.cfg.dial(address)
 	if err != nil {
 		return err
@@ -80,12 +81,14 @@ func (l *linkSet) run(p *remote, s *server.PeerStream) error {
 		s.Close(err)
 		return err
 	}
+
 	l.cfg.log.Debug("peer stream opened", "member", p.id, "actor", s.Peer().Actor)
 	select {
 	case <-s.Done():
 	case <-p.ctx.Done():
 		s.Close(context.Cause(p.ctx))
 	}
+
 	l.detach(k)
 	l.cfg.log.Debug("peer stream closed", "member", p.id, "err", s.Err())
 	return s.Err()
@@ -98,6 +101,7 @@ func (l *linkSet) attach(p *remote, s *server.PeerStream) (*link, error) {
 	if l.ctx.Err() != nil || l.remotes[p.id] != p {
 		return nil, notMember(p.id)
 	}
+
 	l.drop(p, errReplaced)
 	k := &link{remote: p, stream: s, wakes: map[server.Channel]chan struct{}{}}
 	p.link, p.totals = k, s.Peer().Totals
@@ -105,11 +109,13 @@ func (l *linkSet) attach(p *remote, s *server.PeerStream) (*link, error) {
 	for _, c := range l.channels {
 		l.cfg.replicas[c].Connected(p.id, s.Peer().Actor)
 	}
+
 	for _, c := range l.channels {
 		wake := make(chan struct{}, 1)
 		k.wakes[c] = wake
 		l.running.Go(func() { l.send(k, c, wake) })
 	}
+
 	l.running.Go(func() { l.receive(k) })
 	return k, nil
 }
@@ -169,6 +175,7 @@ func (l *linkSet) dispatch(k *link, c server.Channel, message []byte) (err error
 	if !l.current(k) {
 		return errReplaced, false
 	}
+
 	m := l.cfg.replicas[c]
 	if m == nil {
 		return &leases.InvalidError{Field: "channel", Value: "unused", Want: "a channel that this node supports"}, false
@@ -177,6 +184,7 @@ func (l *linkSet) dispatch(k *link, c server.Channel, message []byte) (err error
 		l.counts.failed++
 		return err, true
 	}
+
 	l.wake()
 	return nil, false
 }
@@ -247,12 +255,14 @@ func (l *linkSet) next(k *link, c server.Channel) (b outbound) {
 		return b
 	}
 	if l.epoch > max(k.sentEpoch, k.stream.Peer().Epoch) {
-		k.sentEpoch, b.epoch = l.epoch, l.epoch
+		k.sentEpoch = l.epoch
+		b.epoch = l.epoch
 		return b
 	}
 	if stored := l.cfg.stored[c]; stored != nil {
 		b.stored = stored()
 	}
+
 	for size := 0; size < maxBatchBytes; {
 		m, ok := l.cfg.replicas[c].Next(k.remote.id)
 		if !ok {

@@ -147,19 +147,23 @@ func (l *linkSet) setMembers(cluster leases.ID, self string, ids []string) {
 	if l.ctx.Err() != nil {
 		return
 	}
+
 	others := map[string]bool{}
 	if !cluster.IsZero() && slices.Contains(ids, self) {
 		for _, id := range ids {
 			others[id] = id != self
 		}
 	}
+
 	renamed := cluster != l.cluster || self != l.self
-	l.cluster, l.self = cluster, self
+	l.cluster = cluster
+	l.self = self
 	for _, id := range slices.Sorted(maps.Keys(l.remotes)) {
 		if renamed || !others[id] {
 			l.remove(l.remotes[id], notMember(id))
 		}
 	}
+
 	for id, other := range others {
 		if other && l.remotes[id] == nil {
 			l.add(id)
@@ -242,12 +246,14 @@ func (l *linkSet) lowestTotals() server.Totals {
 
 // lowerMembers names the members whose totals are the lowest, unless all are equal. The caller must hold mu.
 func (l *linkSet) lowerMembers() (names []string) {
-	lowest, all := l.lowestTotals(), map[string]server.Totals{l.self: l.cfg.totals}
+	lowest := l.lowestTotals()
+	all := map[string]server.Totals{l.self: l.cfg.totals}
 	for id, p := range l.remotes {
 		if p.totals != (server.Totals{}) {
 			all[id] = p.totals
 		}
 	}
+
 	for _, id := range slices.Sorted(maps.Keys(all)) {
 		if all[id] == lowest {
 			names = append(names, identity.NameOf(id))
@@ -279,6 +285,7 @@ func (l *linkSet) accept(stream peerv1.Peer_StreamServer) error {
 	if mine.Cluster.IsZero() {
 		return &leases.UnavailableError{Reason: "this node has not joined a cluster yet"}
 	}
+
 	var p *remote
 	s, err := server.AcceptPeerStream(stream, mine, func(theirs server.PeerHandshake) (err error) {
 		p, err = l.admit(theirs)
@@ -297,11 +304,13 @@ func (l *linkSet) accept(stream peerv1.Peer_StreamServer) error {
 // admit checks that the node that opens a stream is a member.
 func (l *linkSet) admit(theirs server.PeerHandshake) (*remote, error) {
 	l.mu.Lock()
-	p, self := l.remotes[theirs.From], l.self
+	p := l.remotes[theirs.From]
+	self := l.self
 	if !l.cfg.rules.On(rules.StreamMembers) && p == nil && l.ctx.Err() == nil {
 		l.add(theirs.From)
 		p = l.remotes[theirs.From]
 	}
+
 	l.mu.Unlock()
 	switch {
 	case p == nil:

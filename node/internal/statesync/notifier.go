@@ -37,7 +37,8 @@ func (n notifier[T]) changed(t T) {
 		if f.changed == nil || !f.match(t) {
 			continue
 		}
-		if f.changed[t] = struct{}{}; len(f.changed) > maxBacklog {
+		f.changed[t] = struct{}{}
+		if len(f.changed) > maxBacklog {
 			f.changed = nil
 		}
 		await.Signal(f.wake)
@@ -65,12 +66,14 @@ func (n notifier[T]) take(ctx context.Context, f *subscriber[T]) ([]T, error) {
 	case <-ctx.Done():
 		return nil, context.Cause(ctx)
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if f.changed == nil {
 		return nil, errs.Errorf(leases.ErrUnavailable,
 			"fell behind by more than %d changes; restart the watch, and read faster or watch fewer keys", maxBacklog)
 	}
+
 	all := slices.Collect(maps.Keys(f.changed))
 	clear(f.changed)
 	return all, nil

@@ -64,6 +64,7 @@ func New(ctx context.Context, cfg Config) *Syncer {
 		ctx: ctx, cfg: cfg, keyChanges: newNotifier[checkpoints.Key](), topicChanges: newNotifier[string](),
 		flusher: newFlusher(cfg.Fail),
 	}
+
 	self := peers.Member{ID: cfg.Membership.Identity().ServerID(), Name: cfg.Name, Site: cfg.Site}
 	actor := vclock.NewActor()
 	s.checkpoints = checkpointsync.NewReplica(checkpointsync.ReplicaConfig{
@@ -73,18 +74,22 @@ func New(ctx context.Context, cfg Config) *Syncer {
 		Dropped:     s.flusher.changed,
 		SyncChanged: func(state string) { s.syncState = state; s.flusher.setOwner(savefile.JoinOwner(s.self, state)) },
 	})
+
 	s.topics = topicsync.New(topicsync.Config{
 		Self: self, Actor: actor, Limits: cfg.TopicLimits, Journal: cfg.JournalLimits, Topics: cfg.MaxTopics,
 		Total: cfg.MaxTopicBytes, Compact: cfg.Ephemeral,
 		Changed: s.topicChanges.changed, Unsaved: s.flusher.topicChanged,
 	})
+
 	// A request can precede tickLoop. At time zero, its message would be as old as the machine's uptime.
 	s.checkpoints.Tick(cfg.Clock.Now())
 	s.topics.Tick(cfg.Clock.Now())
-	s.actor, s.flusher.topic = actor, s.topics.TakeUnsaved
+	s.actor = actor
+	s.flusher.topic = s.topics.TakeUnsaved
 	if cfg.Gossip != nil {
 		s.gossip = &gossiper{syncer: s}
 	}
+
 	s.links = newLinkSet(s.ctx, linkConfig{
 		actor: actor, clock: s.cfg.Clock, log: s.cfg.Log,
 		totals:   server.Totals{Checkpoints: cfg.CheckpointLimits.Total, Topics: cfg.MaxTopicBytes},
@@ -98,6 +103,7 @@ func New(ctx context.Context, cfg Config) *Syncer {
 			server.Checkpoints: s.flusher.stored, server.Topics: s.flusher.stored,
 		},
 	})
+
 	s.flusher.lock, s.flusher.state = s.links.locked, s.checkpoints.Store().State
 	return s
 }
@@ -105,7 +111,8 @@ func New(ctx context.Context, cfg Config) *Syncer {
 // SetTestHooks wraps the file given to Restore. If ackEarly is set, writes are acknowledged before
 // they reach the disk.
 func (s *Syncer) SetTestHooks(wrapFile func(File) File, ackEarly bool) {
-	s.flusher.wrapFile, s.flusher.ackEarly = wrapFile, ackEarly
+	s.flusher.wrapFile = wrapFile
+	s.flusher.ackEarly = ackEarly
 }
 
 // Restore loads saved checkpoints and topics, and persists later changes to file. Call it before
@@ -118,7 +125,8 @@ func (s *Syncer) Restore(file File, content savefile.Content) {
 		}
 		s.topics.Tick(s.cfg.Clock.Now())
 		s.topics.Restore(content.Topics, content.Owner != "") // a new file has no owner
-		s.self, s.flusher.owner = content.Owner, content.Owner
+		s.self = content.Owner
+		s.flusher.owner = content.Owner
 		s.syncState, s.restored = content.SyncState, checkpointsync.ParseSyncState(content.SyncState)
 		s.checkpoints.Restore(s.restored)
 	})
@@ -193,13 +201,16 @@ func (s *Syncer) setMembers(self string, all []peers.Member) {
 	if slices.Equal(s.members, all) && s.self == self || !listed && outdated {
 		return
 	}
-	s.members, s.self = all, self
+
+	s.members = all
+	s.self = self
 	s.flusher.setOwner(savefile.JoinOwner(self, s.syncState))
 	s.checkpoints.SetID(self)
 	s.checkpoints.SetMembers(all)
 	if !listed {
 		s.topics.Discard()
 	}
+
 	s.topics.SetID(self)
 	s.topics.SetMembers(all)
 }
@@ -235,6 +246,7 @@ func (s *Syncer) Drain(ctx context.Context) {
 		s.topics.Drain(s.mustDrainTo, func() { done <- struct{}{} })
 		s.topics.Tick(now)
 	})
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer clock.AfterFunc(s.cfg.Clock, now.Add(drainTimeout), cancel).Stop()
@@ -243,6 +255,7 @@ func (s *Syncer) Drain(ctx context.Context) {
 			cancel()
 		}
 	}).Stop()
+
 	for range cap(done) {
 		select {
 		case <-done:
@@ -264,7 +277,8 @@ func (s *Syncer) mustDrainTo(id string) bool {
 func (s *Syncer) missing() (names []string, synced bool) {
 	topicPeers, ok := s.topics.Synced()
 	if s.restored.Synced && slices.ContainsFunc(s.members, func(m peers.Member) bool { return m.ID == s.self }) {
-		topicPeers, ok = nil, true // the disk has everything that this member confirmed
+		topicPeers = nil
+		ok = true // the disk has everything that this member confirmed
 	}
 	names = append(s.checkpoints.Unsynced(), topicPeers...)
 	slices.Sort(names)
@@ -276,7 +290,8 @@ func (s *Syncer) missing() (names []string, synced bool) {
 func (s *Syncer) Unsynced() (names []string) {
 	s.links.locked(func() {
 		var synced bool
-		if names, synced = s.missing(); len(names) == 0 && !synced {
+		names, synced = s.missing()
+		if len(names) == 0 && !synced {
 			names = []string{s.cfg.Name}
 		}
 	})
@@ -318,9 +333,12 @@ func (s *Syncer) Status() Status {
 			}
 		}
 	})
+
 	counts := s.links.stats()
-	all.Connected, all.Opened, all.Rejected, all.Failed = len(s.links.connected()), counts.opened, counts.rejected,
-		counts.failed
+	all.Connected = len(s.links.connected())
+	all.Opened = counts.opened
+	all.Rejected = counts.rejected
+	all.Failed = counts.failed
 	all.Gossip = s.gossip.status()
 	return all
 }
@@ -350,7 +368,8 @@ func (s *Syncer) InitialUnsynced() (names []string) {
 	if s.everSynced.Load() {
 		return nil
 	}
-	if names = s.Unsynced(); len(names) == 0 {
+	names = s.Unsynced()
+	if len(names) == 0 {
 		s.everSynced.Store(true)
 	}
 	return names

@@ -53,12 +53,14 @@ func (s topicBackend) Publish(ctx context.Context, p topics.Publish, want peers.
 		sum := sha256.Sum256(p.ID.Publisher[:])
 		p.ID.Publisher = [16]byte(sum[:])
 	}
+
 	until := s.confirmDeadline(ctx)
 	s.links.update(func() {
 		s.topics.Publish(p, want, until, func(r peers.Receipt, err error) {
 			results <- writeResult{r, err, s.storedMessage(r)}
 		})
 	})
+
 	select {
 	case a := <-results:
 		if a.waitStored(ctx) {
@@ -94,9 +96,11 @@ func (s topicBackend) Subscribe(
 			return err
 		}
 	}
+
 	var reader *topicsync.Reader
 	s.links.locked(func() { reader = s.topics.Reader(topic, from) })
-	verified, verifyAt := false, s.cfg.Clock.Now()
+	verified := false
+	verifyAt := s.cfg.Clock.Now()
 	for {
 		if !verified && s.cfg.Clock.Now() >= verifyAt {
 			var err error
@@ -142,6 +146,7 @@ func (s topicBackend) verify(ctx context.Context, reader *topicsync.Reader, on f
 			results <- err
 		})
 	})
+
 	select {
 	case err := <-results:
 		if errors.Is(err, peers.ErrBehind) {
@@ -167,6 +172,7 @@ func (s topicBackend) sendBatch(reader *topicsync.Reader, on func(topics.Event) 
 			return b, err
 		}
 	}
+
 	for _, d := range b.Deliveries {
 		if err := on(topics.Event{Position: d.Position, Message: d.Message}); err != nil {
 			return b, err

@@ -61,10 +61,12 @@ func (m *watermarks) load(
 	if err != nil || reg.Version == 0 {
 		return checkpointsync.LoadedWatermark{Unavailable: err != nil}, 0, err
 	}
+
 	var d watermarkData
 	if json.Unmarshal(reg.Data, &d) != nil || d.Token == 0 || len(d.Writer) != len(checkpoints.Writer{}) {
 		return checkpointsync.LoadedWatermark{Damaged: true}, reg.Version, nil
 	}
+
 	w := checkpointsync.Watermark{
 		Token: d.Token, N: d.N, Writer: checkpoints.Writer(d.Writer), Deleted: d.Deleted, Exact: d.Exact,
 	}
@@ -77,7 +79,8 @@ func (s *Syncer) loadForRead(ctx context.Context, m *watermarks, k checkpoints.K
 	defer cancel()
 	watermark, _, _ := m.load(ctx, k) // watermark shows a failure
 	paused, err := s.cfg.Membership.Paused(ctx)
-	watermark.Paused, watermark.Unavailable = paused, watermark.Unavailable || paused || err != nil
+	watermark.Paused = paused
+	watermark.Unavailable = watermark.Unavailable || paused || err != nil
 	return watermark
 }
 

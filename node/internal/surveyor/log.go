@@ -45,6 +45,7 @@ func (l raftLog) Base() (*table.Table, survey.Position, error) {
 	if err != nil {
 		return nil, survey.Position{}, fmt.Errorf("list snapshots: %w", err)
 	}
+
 	captured, index, term := l.fsm.Capture()
 	switch {
 	case len(stored) > 0 && stored[0].Index > index:
@@ -52,10 +53,12 @@ func (l raftLog) Base() (*table.Table, survey.Position, error) {
 	case index == 0:
 		return table.New(l.rules), survey.Position{}, nil
 	}
+
 	var encoded bytes.Buffer
 	if _, err := captured.WriteTo(&encoded); err != nil {
 		return nil, survey.Position{}, err
 	}
+
 	t, err := table.Read(l.rules, &encoded)
 	return t, survey.Position{Term: term, Index: index}, err
 }

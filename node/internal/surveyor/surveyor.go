@@ -44,12 +44,14 @@ func Collect(ctx context.Context, cfg Config) (survey.Response, error) {
 			pending = slices.Delete(pending, i, i+1)
 		}
 	}
+
 	known := tally.Latest().Last
 
 	type result struct {
 		server   string
 		response survey.Response
 	}
+
 	results := make(chan result, len(pending))
 	ctx, cancel := context.WithCancel(ctx)
 	var requests sync.WaitGroup
@@ -62,6 +64,7 @@ func Collect(ctx context.Context, cfg Config) (survey.Response, error) {
 			}
 		})
 	}
+
 	for !tally.Done() {
 		select {
 		case r := <-results:
@@ -96,10 +99,12 @@ func (c *Config) request(ctx context.Context, server string, known survey.Positi
 	if server == c.Self {
 		return c.Local()
 	}
+
 	client, err := c.Dial(server)
 	if err != nil {
 		return survey.Response{}, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	stream, err := client.Survey(ctx,
@@ -107,6 +112,7 @@ func (c *Config) request(ctx context.Context, server string, known survey.Positi
 	if err != nil {
 		return survey.Response{}, err
 	}
+
 	var held []*leases.Lease
 	for {
 		msg, err := stream.Recv()

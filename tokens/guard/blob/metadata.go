@@ -55,6 +55,7 @@ func (f fields) item(key string, m metadata) (items.Item, error) {
 			Key: key, Field: f.scope, Value: fmt.Sprintf("%.40s", m.get(f.scope)),
 		}
 	}
+
 	i := items.Item{
 		Meta: items.Meta{Scope: scope, WriteID: m.get(f.write)}, Exists: true,
 		Deleted: strings.EqualFold(m.get(f.deleted), "true"),

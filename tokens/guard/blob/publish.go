@@ -50,6 +50,7 @@ func (g *Guard) Published(ctx context.Context, key string) (guard.Publication, e
 	case !current.Exists || current.Deleted:
 		return guard.Publication{}, fmt.Errorf("%w: %q", guard.ErrNotFound, key)
 	}
+
 	list, err := objects.Decode(key, current.Data)
 	return guard.Publication{Scope: current.Scope, Token: current.Token, Files: list}, err
 }

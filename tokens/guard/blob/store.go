@@ -71,12 +71,14 @@ func (s *store) Load(ctx context.Context, key string) (items.Item, error) {
 	} else if err != nil {
 		return items.Item{}, classify(err)
 	}
+
 	body := r.NewRetryReader(ctx, nil) // resumes with the same version
 	defer body.Close()
 	current, err := s.fields.item(key, r.Metadata)
 	if err != nil {
 		return items.Item{}, err
 	}
+
 	current.Version = etagString(r.ETag)
 	if current.Deleted {
 		return current, nil
@@ -92,11 +94,13 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 	if w.Prev.Exists && w.Prev.Version == "" { // the last response had no ETag, so force a read
 		return "", &items.ConflictError{}
 	}
+
 	m := metadata{}
 	s.fields.setMeta(m, w.Next.Meta)
 	if w.Next.Deleted {
 		m.set(s.fields.deleted, "true")
 	}
+
 	ctx, attempts := items.CountAttempts(ctx, conditions...)
 	r, err := s.blob(w.Key).Upload(ctx, content(bytes.NewReader(w.Next.Data)), &blockblob.UploadOptions{
 		Metadata: m, AccessConditions: replaces(w.Prev.Version),

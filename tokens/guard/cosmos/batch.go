@@ -56,10 +56,12 @@ func (g *Guard) Batch(ctx context.Context, fill func(*azcosmos.TransactionalBatc
 	if err := g.Claim(ctx); err != nil {
 		return err
 	}
+
 	f, err := guard.From(ctx, g.Scope())
 	if err != nil {
 		return err
 	}
+
 	release, err := g.store.fence.lock(ctx)
 	if err != nil {
 		return err
@@ -70,7 +72,8 @@ func (g *Guard) Batch(ctx context.Context, fill func(*azcosmos.TransactionalBatc
 		if err := backoff.Conflict(ctx, n, last); err != nil {
 			return err
 		}
-		if last = g.store.fence.attempt(ctx, f.Token, fill); !errors.Is(last, errBatchConflict) {
+		last = g.store.fence.attempt(ctx, f.Token, fill)
+		if !errors.Is(last, errBatchConflict) {
 			return last
 		}
 	}
@@ -95,11 +98,13 @@ func (f *fence) attempt(ctx context.Context, t tokens.Token, fill func(*azcosmos
 	if err != nil {
 		return err
 	}
+
 	b := batch{fence: f, prev: prev, write: rand.Text()}
 	if prev.token != t {
 		b.prev.token = t
 		return b.resolve(prev)
 	}
+
 	b.request = f.request(f.condition(prev, !f.parallel), b.write, fill)
 	var last error
 	for n := range backoff.MaxSends {
@@ -107,7 +112,8 @@ func (f *fence) attempt(ctx context.Context, t tokens.Token, fill func(*azcosmos
 			return b.finalError(err)
 		}
 		var resend bool
-		if resend, last = b.send(ctx); !resend {
+		resend, last = b.send(ctx)
+		if !resend {
 			return last
 		}
 	}
@@ -129,6 +135,7 @@ func (b *batch) send(ctx context.Context) (resend bool, err error) {
 	case definite && !retried:
 		return false, b.finalError(err)
 	}
+
 	b.uncertain = b.uncertain || retried || !errors.Is(err, errMoved)
 	return b.checkFence(ctx, err, failed)
 }
@@ -154,7 +161,8 @@ func (b *batch) checkFence(ctx context.Context, err error, failed bool) (resend 
 
 // resolve determines the batch's outcome from the current state of the fence.
 func (b *batch) resolve(current state) error {
-	scope, token := b.fence.store.scope, b.prev.token
+	scope := b.fence.store.scope
+	token := b.prev.token
 	switch {
 	case current.write == b.write: // claims preserve the write ID
 		return nil

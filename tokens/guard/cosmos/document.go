@@ -23,7 +23,8 @@ func newFields(token string) fields {
 	f := fields{token: token}
 	f.scope, f.write = items.MetaFields(token)
 	stem := strings.TrimSuffix(f.write, "_write")
-	f.deleted, f.data = stem+"_deleted", stem+"_data"
+	f.deleted = stem + "_deleted"
+	f.data = stem + "_data"
 	return f
 }
 
@@ -59,6 +60,7 @@ func (s *store) encode(id string, path []string, it items.Item) ([]byte, error) 
 		}
 		doc.set(ttlField, forever)
 	}
+
 	doc.set(s.fields.token, uint64(it.Token)) // Token marshals as a string, but conditions need a number
 	doc.set(s.fields.scope, it.Scope)
 	doc.set(s.fields.write, it.WriteID)
@@ -106,10 +108,12 @@ func (d document) setPath(path []string, text string) error {
 		d.set(path[0], inner)
 		return nil
 	}
+
 	var value string
 	if ok && (json.Unmarshal(existing, &value) != nil || value != text) {
 		return partitionMismatch(path[0], existing, fmt.Sprintf("%q or absent", text))
 	}
+
 	d.set(path[0], text)
 	return nil
 }
@@ -124,12 +128,15 @@ func (s *store) decode(key string, text []byte, etag string) (items.Item, error)
 	if err := json.Unmarshal(text, &doc); err != nil {
 		return items.Item{}, fmt.Errorf("decode document %q: %w", key, err)
 	}
+
 	it := items.Item{Exists: true, Version: etag}
 	var err error
 	if it.Meta, err = s.fields.meta(key, doc); err != nil {
 		return items.Item{}, err
 	}
-	if it.Deleted = string(doc[s.fields.deleted]) == "true"; it.Deleted {
+
+	it.Deleted = string(doc[s.fields.deleted]) == "true"
+	if it.Deleted {
 		return it, nil
 	}
 	if data, ok := doc[s.fields.data]; ok && string(data) != "null" {
@@ -138,6 +145,7 @@ func (s *store) decode(key string, text []byte, etag string) (items.Item, error)
 		}
 		return it, nil
 	}
+
 	for _, f := range append([]string{s.fields.token, s.fields.scope, s.fields.write, s.fields.deleted, s.fields.data},
 		systemFields...) {
 		delete(doc, f)
@@ -145,6 +153,7 @@ func (s *store) decode(key string, text []byte, etag string) (items.Item, error)
 	if s.perDocument {
 		delete(doc, ttlField)
 	}
+
 	it.Data, err = json.Marshal(doc)
 	return it, err
 }
@@ -156,14 +165,17 @@ func (f fields) meta(key string, doc document) (items.Meta, error) {
 			return items.Meta{}, corruptField(key, field, text)
 		}
 	}
+
 	text := string(doc[f.token])
 	if text == "" || text == "null" {
 		return st, nil
 	}
+
 	n, err := strconv.ParseFloat(text, 64)
 	if err != nil || n != math.Trunc(n) || n < 1 || n > float64(tokens.Max) {
 		return items.Meta{}, corruptField(key, f.token, doc[f.token])
 	}
+
 	st.Token = tokens.Token(n)
 	return st, nil
 }

@@ -63,10 +63,12 @@ func (f *fence) Raise(ctx context.Context, t tokens.Token) (tokens.Token, error)
 	if err != nil {
 		return 0, err
 	}
+
 	err = f.patch(ctx, t)
 	if isNotFound(err) {
 		err = f.create(ctx, path, t)
 	}
+
 	switch code := status(err); {
 	case err == nil:
 		return t, nil
@@ -118,7 +120,8 @@ func escape(text string) string {
 }
 
 func (f *fence) create(ctx context.Context, path []string, t tokens.Token) error {
-	s, current := f.store, state{token: t, write: rand.Text()}
+	s := f.store
+	current := state{token: t, write: rand.Text()}
 	doc := document{}
 	doc.set(s.fields.token, uint64(current.token))
 	doc.set(s.fields.scope, s.scope)
@@ -128,6 +131,7 @@ func (f *fence) create(ctx context.Context, path []string, t tokens.Token) error
 	if err != nil {
 		return err
 	}
+
 	_, err = s.send(ctx, opClaim, func(ctx context.Context) (azcosmos.ItemResponse, error) {
 		return s.container.CreateItem(ctx, s.partitionOf(f.id), text, nil)
 	})
@@ -143,6 +147,7 @@ func (f *fence) Read(ctx context.Context) (tokens.Token, error) {
 	if _, err := f.store.ensureChecked(ctx); err != nil {
 		return 0, err
 	}
+
 	var p azcosmos.PatchOperations
 	p.SetCondition(f.notAbove(tokens.Max))
 	p.AppendSet("/"+ttlField, forever)
@@ -204,6 +209,7 @@ func (f *fence) decodeAndRemember(text []byte) (state, error) {
 	if err := json.Unmarshal(text, &doc); err != nil {
 		return state{}, fmt.Errorf("decode the fence of %q: %w", s.scope, err)
 	}
+
 	meta, err := s.fields.meta(f.id, doc)
 	switch {
 	case err != nil:
@@ -215,6 +221,7 @@ func (f *fence) decodeAndRemember(text []byte) (state, error) {
 	case !validWriteID.MatchString(meta.WriteID):
 		return state{}, corruptField(f.id, s.fields.write, doc[s.fields.write])
 	}
+
 	current := state{token: meta.Token, write: meta.WriteID}
 	f.remember(current)
 	return current, nil
@@ -294,6 +301,7 @@ func batchError(r azcosmos.TransactionalBatchResponse) error {
 	if r.Success {
 		return nil
 	}
+
 	for i, o := range r.OperationResults {
 		switch code := int(o.StatusCode); {
 		case code == http.StatusFailedDependency:
@@ -334,7 +342,8 @@ func (f *fence) swap(
 		return "", err
 	}
 	defer release()
-	prev, chained := state{token: next.Token}, creates && !f.parallel
+	prev := state{token: next.Token}
+	chained := creates && !f.parallel
 	if chained {
 		if prev, err = f.beforeCreation(ctx, next); err != nil {
 			return "", err
@@ -343,6 +352,7 @@ func (f *fence) swap(
 	if prev.token != next.Token {
 		return "", fmt.Errorf("%w: found %v", items.ErrFenceMismatch, prev.token)
 	}
+
 	request := f.request(f.condition(prev, chained), next.WriteID, fill)
 	results, err := f.execute(ctx, opWrite, state{next.Token, next.WriteID}, request)
 	switch {
@@ -352,6 +362,7 @@ func (f *fence) swap(
 	case errors.Is(err, errMoved):
 		return "", f.mismatchError(ctx, next.Token, err)
 	}
+
 	failed, _ := errors.AsType[*OperationError](err)
 	return "", swapError(failed.status(), err)
 }
@@ -362,15 +373,18 @@ func (f *fence) beforeCreation(ctx context.Context, next items.Meta) (state, err
 	if prev, again := f.pendingCreation(next.WriteID); again {
 		return prev, nil
 	}
+
 	prev, err := f.previous(ctx, next.Token)
 	if err != nil {
 		return prev, err
 	}
+
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if len(f.creations) == maxCreations {
 		f.creations = f.creations[1:]
 	}
+
 	f.creations = append(f.creations, creation{next.WriteID, prev})
 	return prev, nil
 }

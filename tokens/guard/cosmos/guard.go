@@ -35,7 +35,10 @@ type config struct {
 // Partition selects the partition to guard with a shared fence. key is 1 to 2048 bytes. The
 // container's partition key must be a single path other than /id.
 func Partition(key string) Option {
-	return func(c *config) { c.partition, c.partitioned = key, true }
+	return func(c *config) {
+		c.partition = key
+		c.partitioned = true
+	}
 }
 
 // PerDocument stores a token in each document. Use it for containers that are partitioned by /id,
@@ -74,10 +77,12 @@ func New(container *azcosmos.ContainerClient, scope string, options ...Option) *
 	for _, o := range options {
 		o(&c)
 	}
+
 	s := &store{
 		container: container, scope: scope, fields: newFields(c.Field),
 		partition: c.partition, perDocument: c.perDocument, charge: c.charge,
 	}
+
 	c.Store, c.Err = s, c.validate(container)
 	c.CheckKey = s.checkKey
 	if !c.perDocument {

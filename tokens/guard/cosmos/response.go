@@ -65,6 +65,7 @@ func classify(err error) error {
 	case strings.HasPrefix(err.Error(), marshalErrPrefix): //arch:error-text the SDK has no type for it
 		return fmt.Errorf("%w: invalid JSON in an operation: %w", guard.ErrNotSent, err)
 	}
+
 	switch code := status(err); code {
 	case http.StatusTooManyRequests, statusRetryWith:
 		return fmt.Errorf("%w: %w", guard.ErrBusy, err)

@@ -40,6 +40,7 @@ func (s *store) ensureChecked(ctx context.Context) ([]string, error) {
 	if path := s.path.Load(); path != nil {
 		return *path, nil
 	}
+
 	r, err := s.container.Read(ctx, nil)
 	if err = s.observe(opContainer, r.RawResponse, err); err != nil {
 		return nil, fmt.Errorf("read container %q: %w", s.container.ID(), err)
@@ -48,21 +49,25 @@ func (s *store) ensureChecked(ctx context.Context) ([]string, error) {
 		return nil, guard.Invalidf("account of container", s.container.ID(),
 			"a single write region, because conditions are checked in one region only")
 	}
+
 	var properties azcosmos.ContainerProperties
 	if r.ContainerProperties != nil {
 		properties = *r.ContainerProperties
 	}
+
 	path, err := s.checkContainer(properties)
 	if err != nil {
 		return nil, err
 	}
+
 	s.path.Store(&path)
 	return path, nil
 }
 
 // checkContainer validates a container's properties and returns its partition key path.
 func (s *store) checkContainer(p azcosmos.ContainerProperties) ([]string, error) {
-	paths, want := p.PartitionKeyDefinition.Paths, ""
+	paths := p.PartitionKeyDefinition.Paths
+	want := ""
 	switch {
 	case len(paths) != 1 || strings.Contains(paths[0], `"`):
 		want = "a single path without quoted names"
@@ -133,11 +138,14 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	text, err := s.encode(w.Key, path, w.Next)
 	if err != nil {
 		return "", err
 	}
-	id, prev := w.Key, azcore.ETag(w.Prev.Version)
+
+	id := w.Key
+	prev := azcore.ETag(w.Prev.Version)
 	switch {
 	case w.Prev.Exists && prev == "": // the last response had no ETag, so force a read
 		return "", &items.ConflictError{}
@@ -150,6 +158,7 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 			}
 		})
 	}
+
 	r, err := s.send(ctx, opWrite, func(ctx context.Context) (azcosmos.ItemResponse, error) {
 		if w.Prev.Exists {
 			return s.container.ReplaceItem(ctx, s.partitionOf(id), id, text, &azcosmos.ItemOptions{IfMatchEtag: &prev})
@@ -164,16 +173,19 @@ func (s *store) Raise(ctx context.Context, key string, current items.Item, next 
 	if _, err := s.ensureChecked(ctx); err != nil {
 		return "", err
 	}
+
 	var p azcosmos.PatchOperations
 	p.AppendSet("/"+s.fields.token, uint64(next.Token))
 	p.AppendSet("/"+s.fields.scope, next.Scope)
 	p.AppendSet("/"+s.fields.write, next.WriteID)
-	id, prev := key, azcore.ETag(current.Version)
+	id := key
+	prev := azcore.ETag(current.Version)
 	if s.fence != nil {
 		return s.fence.swap(ctx, next, false, func(b *azcosmos.TransactionalBatch) {
 			b.PatchItem(id, p, &azcosmos.TransactionalBatchItemOptions{IfMatchETag: &prev})
 		})
 	}
+
 	p.AppendSet("/"+ttlField, forever)
 	r, err := s.send(ctx, opClaim, func(ctx context.Context) (azcosmos.ItemResponse, error) {
 		return s.container.PatchItem(ctx, s.partitionOf(id), id, p, &azcosmos.ItemOptions{IfMatchEtag: &prev})

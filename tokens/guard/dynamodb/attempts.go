@@ -56,6 +56,7 @@ func (a *attempts) watch(stack *middleware.Stack) error {
 			}
 			return out, meta, err
 		})
+
 	sending := middleware.DeserializeMiddlewareFunc("coorddLeaving",
 		func(
 			ctx context.Context, in middleware.DeserializeInput, next middleware.DeserializeHandler,

@@ -49,6 +49,7 @@ func (s *store) check(ctx context.Context) error {
 	if _, absent := errors.AsType[*types.ResourceNotFoundException](a.err); absent {
 		return s.invalidTable("a table that exists in this account and region")
 	}
+
 	switch {
 	case a.denied():
 		return nil
@@ -58,6 +59,7 @@ func (s *store) check(ctx context.Context) error {
 	if err := s.checkTable(out.Table); err != nil {
 		return err
 	}
+
 	ttl, a := call(ctx, s.client.DescribeTimeToLive, &sdk.DescribeTimeToLiveInput{TableName: &s.table})
 	switch {
 	case a.denied():
@@ -82,6 +84,7 @@ func (s *store) checkTable(t *types.TableDescription) error {
 	for _, a := range t.AttributeDefinitions {
 		kinds[aws.ToString(a.AttributeName)] = a.AttributeType
 	}
+
 	var found []string
 	for _, k := range t.KeySchema {
 		name := aws.ToString(k.AttributeName)
@@ -93,6 +96,7 @@ func (s *store) checkTable(t *types.TableDescription) error {
 				"set the Key option, or give the guard its own table and write this one with Transact", want, got),
 		)
 	}
+
 	global := len(t.Replicas) > 0 || t.GlobalTableVersion != nil
 	if global && t.MultiRegionConsistency != types.MultiRegionConsistencyStrong {
 		return s.invalidTable(

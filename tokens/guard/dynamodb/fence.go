@@ -32,10 +32,12 @@ func (f *fence) Raise(ctx context.Context, t tokens.Token) (tokens.Token, error)
 	if err := s.ensureChecked(ctx); err != nil {
 		return 0, err
 	}
+
 	current, err := f.Read(ctx)
 	if err != nil || current >= t {
 		return current, err
 	}
+
 	_, a := call(ctx, s.client.UpdateItem, f.raiseRequest(current, t))
 	if c, ok := errors.AsType[*types.ConditionalCheckFailedException](a.err); ok {
 		if current, err = f.decode(c.Item); err == nil && current < t {

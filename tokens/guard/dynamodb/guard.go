@@ -63,7 +63,8 @@ const minKeep = time.Hour
 func ExpireTombstones(attribute string, keep time.Duration) Option {
 	return func(c *config) {
 		c.expiring = true
-		c.names.expires, c.keep = attribute, keep
+		c.names.expires = attribute
+		c.keep = keep
 	}
 }
 
@@ -93,21 +94,25 @@ func (c *config) validate(table string) error {
 	if err := items.ValidateField(c.names.token); err != nil {
 		return err
 	}
+
 	given := []string{c.names.key, c.names.data}
 	if c.expiring {
 		given = append(given, c.names.expires)
 	}
+
 	for _, n := range given {
 		if n == "" || len(n) > 255 || !utf8.ValidString(n) {
 			return guard.Invalidf("attribute", n, "1 to 255 bytes of UTF-8")
 		}
 	}
+
 	all := c.names.all()
 	slices.Sort(all)
 	if unique := slices.Compact(slices.Clone(all)); len(unique) < len(all) {
 		return guard.Invalidf("attributes", strings.Join(all, " "),
 			"distinct names for key, data, token, scope, write ID, tombstone and expiry")
 	}
+
 	switch {
 	case c.expiring && c.perItem:
 		return guard.Invalidf("option", "ExpireTombstones",

@@ -37,6 +37,7 @@ func (n names) encode(key string, i items.Item, expires time.Time) attributes {
 		a[n.data] = &types.AttributeValueMemberB{Value: append([]byte{}, i.Data...)} // must not be nil
 		return a
 	}
+
 	a[n.deleted] = &types.AttributeValueMemberBOOL{Value: true}
 	if !expires.IsZero() {
 		a[n.expires] = &types.AttributeValueMemberN{Value: strconv.FormatInt(expires.Unix(), 10)}
@@ -49,10 +50,12 @@ func (n names) decode(key string, a attributes) (i items.Item, err error) {
 	if len(a) == 0 {
 		return items.Item{}, nil
 	}
+
 	i.Exists = true
 	if i.Token, err = n.decodeToken(key, a); err != nil {
 		return items.Item{}, err
 	}
+
 	for field, to := range map[string]*string{n.scope: &i.Scope, n.write: &i.WriteID} {
 		switch v := a[field].(type) {
 		case nil:
@@ -66,6 +69,7 @@ func (n names) decode(key string, a attributes) (i items.Item, err error) {
 		i.Deleted = true
 		return i, nil
 	}
+
 	switch v := a[n.data].(type) {
 	case nil:
 		i.Data = []byte{}

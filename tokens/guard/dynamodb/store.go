@@ -117,6 +117,7 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 		expires = time.Now().Add(s.keep) // fencing does not depend on this clock
 		request = fmt.Sprintf("%s-%x", request, expires.Unix())
 	}
+
 	c := s.names.replaces(w.Prev)
 	if s.fenced && w.Prev.Data != nil { // Transact changes data without a new write ID
 		s.names.requireData(&c, w.Prev.Data)
@@ -158,6 +159,7 @@ func (s *store) write(
 	if err := s.ensureChecked(ctx); err != nil {
 		return err
 	}
+
 	var a result
 	switch {
 	case s.fenced:
@@ -178,10 +180,12 @@ func (s *store) swapError(key string, a result) error {
 	if c, ok := errors.AsType[*types.ConditionalCheckFailedException](a.err); ok {
 		return a.wrapRetried(s.conflict(key, c.Item))
 	}
+
 	c, ok := errors.AsType[*types.TransactionCanceledException](a.err)
 	if !ok || len(c.CancellationReasons) != 2 {
 		return a.wrap()
 	}
+
 	switch fence, item := c.CancellationReasons[0], c.CancellationReasons[1]; {
 	case failed(fence):
 		return a.wrapRetried(s.moved(fence.Item))

@@ -61,10 +61,12 @@ func (g *Guard) Transact(ctx context.Context, operations ...types.TransactWriteI
 	if err := g.Claim(ctx); err != nil {
 		return err
 	}
+
 	f, err := guard.From(ctx, g.Scope())
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeoutCause(ctx, retryTimeout, fmt.Errorf("transaction timed out after %v",
 		retryTimeout))
 	defer cancel()
@@ -121,6 +123,7 @@ func (t *transaction) send(ctx context.Context) (retryable bool, err error) {
 	if a.outcome == ddb.Lost || a.retried {
 		t.lost++
 	}
+
 	c, ok := errors.AsType[*types.TransactionCanceledException](a.err)
 	if !ok || len(c.CancellationReasons) == 0 {
 		return a.outcome == ddb.Lost || a.outcome == ddb.Busy || t.lost > 0 && a.outcome == ddb.Unsent, a.wrap()
@@ -128,6 +131,7 @@ func (t *transaction) send(ctx context.Context) (retryable bool, err error) {
 	if failed(c.CancellationReasons[0]) {
 		return t.moved(ctx, c.CancellationReasons[0].Item)
 	}
+
 	for i, r := range c.CancellationReasons[1:] {
 		if failed(r) {
 			return false, &ConditionError{Index: i, Reason: r, Err: a.err}
@@ -145,6 +149,7 @@ func (t *transaction) moved(ctx context.Context, found attributes) (retryable bo
 	if err := t.guard.store.moved(found); !errors.Is(err, items.ErrFenceMismatch) {
 		return false, err
 	}
+
 	scope := t.guard.Scope()
 	current, err := t.guard.HighestToken(ctx)
 	switch {
@@ -153,6 +158,7 @@ func (t *transaction) moved(ctx context.Context, found attributes) (retryable bo
 	case err == nil && current == t.token:
 		return true, fmt.Errorf("%w: the fence of %q changed during the transaction", guard.ErrBusy, scope)
 	}
+
 	t.lost = 0
 	return false, &guard.StaleError{Scope: scope, Offered: t.token, Seen: current}
 }

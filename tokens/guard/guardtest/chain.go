@@ -64,6 +64,7 @@ func (c *VersionChain) Tokens(t testing.TB, key string) (all []tokens.Token) {
 	if l.unconditional {
 		return nil
 	}
+
 	for at, ok := l.next[""]; ok && len(all) < l.count; at, ok = l.next[at.version] {
 		all = append(all, at.token)
 	}

@@ -17,6 +17,7 @@ func fieldCases() []testCase {
 		{name: "token written by another program", run: legacyToken},
 		{name: "custom field name", run: fieldName},
 	}
+
 	for _, bad := range []struct {
 		name   string
 		stored any
@@ -38,6 +39,7 @@ func acceptUnfenced(c *fixture) {
 	c.must(g.Update(c.withToken(base+1), c.key, func(old []byte) ([]byte, error) {
 		return append(old, " updated"...), nil
 	}), "Update")
+
 	c.wantStored(base+1, "legacy updated")
 	c.wantErr(writes[0].do(c.withToken(base), c.newGuard(), c.key), "Put with a lower token", guard.ErrStale)
 	for _, op := range writes { // without a prior read
@@ -113,6 +115,7 @@ func fieldName(c *fixture) {
 				guard.ErrInvalid)
 		}
 	}
+
 	g := c.open(Options{Field: "my_Token2"})
 	c.put(g, base+2, "a")
 	c.get(g, base+2, "a")

@@ -178,7 +178,8 @@ func number(data []byte) (n int) {
 
 // retryVariants returns tc twice, with the client library's retries off and on.
 func retryVariants(tc testCase, run func(c *fixture, retries bool)) []testCase {
-	off, on := tc, tc
+	off := tc
+	on := tc
 	off.name += ", retries off"
 	off.run = func(c *fixture) { run(c, false) }
 	on.name += ", retries on"

@@ -36,6 +36,7 @@ func newDocument(c *fixture) {
 	if highest, err := g.HighestToken(c.ctx, c.key); highest != 0 || err != nil {
 		c.Errorf("HighestToken of a missing key: got %v (%v), want 0", highest, err)
 	}
+
 	c.wantErr(read.do(c.withToken(base+1), g, c.key), "Get of a missing key", guard.ErrNotFound)
 	c.put(g, base+1, "a")
 	c.get(g, base+1, "a")
@@ -43,12 +44,14 @@ func newDocument(c *fixture) {
 	if highest, err := g.HighestToken(c.ctx, c.key); highest != base+1 || err != nil {
 		c.Errorf("HighestToken: got %v (%v), want %v", highest, err, base+1)
 	}
+
 	err := g.Update(c.withToken(base+1), c.key+"-2", func(old []byte) ([]byte, error) {
 		if old != nil {
 			c.Errorf("Update of a missing key: got %q, want nil", old)
 		}
 		return []byte("made"), nil
 	})
+
 	c.must(err, "Update of a missing key")
 	c.must(g.Delete(c.withToken(base+1), c.key+"-3"), "Delete of a missing key")
 	if g.Scope() != c.scope {
@@ -57,7 +60,8 @@ func newDocument(c *fixture) {
 }
 
 func sameToken(c *fixture) {
-	g, other := c.newGuard(), c.newGuard()
+	g := c.newGuard()
+	other := c.newGuard()
 	c.put(g, base+1, "a")
 	c.put(g, base+1, "b")
 	c.must(g.Update(c.withToken(base+1), c.key, func(old []byte) ([]byte, error) {
@@ -71,7 +75,8 @@ func sameToken(c *fixture) {
 }
 
 func higherToken(c *fixture) {
-	g, other := c.newGuard(), c.newGuard()
+	g := c.newGuard()
+	other := c.newGuard()
 	c.put(g, base+1, "a")
 	c.get(other, base+2, "a")
 	c.put(other, base+2, "b")
@@ -82,7 +87,8 @@ func higherToken(c *fixture) {
 }
 
 func lowerToken(c *fixture) {
-	newer, oldHolder := c.newGuard(), c.newGuard()
+	newer := c.newGuard()
+	oldHolder := c.newGuard()
 	c.put(oldHolder, base+1, "older")
 	c.put(newer, base+7, "newer")
 	for _, op := range operations() {
@@ -93,6 +99,7 @@ func lowerToken(c *fixture) {
 				base+1, base+7)
 		}
 	}
+
 	c.wantStored(base+7, "newer")
 	c.put(newer, base+7, "again")
 }
@@ -135,7 +142,8 @@ func badTokens(c *fixture) {
 
 func writeOnce(c *fixture) {
 	inj := c.newInjector()
-	g, other := c.open(Options{WriteOnce: true, Injector: inj}), c.open(Options{WriteOnce: true})
+	g := c.open(Options{WriteOnce: true, Injector: inj})
+	other := c.open(Options{WriteOnce: true})
 	// a claim is not a write
 	c.wantErr(read.do(c.withToken(base+1), g, c.key), "Get of a missing key", guard.ErrNotFound)
 	inj.Plan(sequence(DropResponse, Pass))
@@ -145,6 +153,7 @@ func writeOnce(c *fixture) {
 		c.wantErr(op.do(c.withToken(base+1), g, c.key), op.name+" again", guard.ErrAlreadyWritten)
 		c.wantErr(op.do(c.withToken(base+1), other, c.key), op.name+" again, by another guard", guard.ErrAlreadyWritten)
 	}
+
 	c.get(other, base+1, "once")
 	c.get(other, base+2, "once")
 	c.put(other, base+2, "twice")
@@ -154,7 +163,8 @@ func writeOnce(c *fixture) {
 }
 
 func deleted(c *fixture) {
-	g, oldHolder := c.newGuard(), c.newGuard()
+	g := c.newGuard()
+	oldHolder := c.newGuard()
 	c.put(oldHolder, base+1, "a")
 	c.put(g, base+2, "b")
 	c.must(g.Delete(c.withToken(base+2), c.key), "Delete")
@@ -164,6 +174,7 @@ func deleted(c *fixture) {
 		c.wantStale(op.do(c.withToken(base+1), c.newGuard(), c.key), op.name+" after the deletion", base+1, base+2)
 		c.wantErr(op.do(c.withToken(base+1), oldHolder, c.key), op.name+" after the deletion", guard.ErrStale)
 	}
+
 	c.wantStored(base+2, "")
 	err := g.Update(c.withToken(base+2), c.key, func(old []byte) ([]byte, error) {
 		if old != nil {
@@ -171,6 +182,7 @@ func deleted(c *fixture) {
 		}
 		return []byte("c"), nil
 	})
+
 	c.must(err, "Update of a deleted key")
 	c.wantStored(base+2, "c")
 	c.must(g.Delete(c.withToken(base+3), c.key), "Delete")
@@ -179,11 +191,13 @@ func deleted(c *fixture) {
 }
 
 func severalDocuments(c *fixture) {
-	g, oldHolder := c.newGuard(), c.newGuard()
+	g := c.newGuard()
+	oldHolder := c.newGuard()
 	all := []string{c.key + "-1", c.key + "-2", c.key + "-3"}
 	for _, k := range all[:2] {
 		c.must(oldHolder.Put(c.withToken(base+1), k, []byte(k)), "Put")
 	}
+
 	c.must(g.Claim(c.withToken(base+2), all...), "Claim")
 	c.must(g.Claim(c.withToken(base+2), all...), "Claim again")
 	for _, k := range all {
@@ -191,6 +205,7 @@ func severalDocuments(c *fixture) {
 			c.wantErr(op.do(c.withToken(base+1), oldHolder, k), op.name, guard.ErrStale)
 		}
 	}
+
 	for _, k := range all[:2] {
 		if got, err := g.Get(c.withToken(base+2), k); string(got) != k || err != nil {
 			c.Errorf("Get %q: got %q (%v), want its own data", k, got, err)
@@ -272,6 +287,7 @@ func storeDown(c *fixture) {
 		c.wantErr(err, op.name, guard.ErrNotSent)
 		c.wantNotErr(err, op.name, guard.ErrUnknown, guard.ErrStale, guard.ErrFenceLost)
 	}
+
 	ended, cancel := context.WithCancel(c.withToken(base + 1))
 	cancel()
 	for _, op := range operations() {

@@ -49,7 +49,8 @@ type Injector struct {
 func (inj *Injector) Plan(plan func(n int) Fault) {
 	inj.mu.Lock()
 	defer inj.mu.Unlock()
-	inj.plan, inj.n = plan, 0
+	inj.plan = plan
+	inj.n = 0
 }
 
 // Do applies the planned fault to a write request. Call it for every attempt, including the client
@@ -83,6 +84,7 @@ func (inj *Injector) arrive(
 	if inj.plan != nil {
 		fault = inj.plan(inj.n)
 	}
+
 	switch fault {
 	case Delay:
 		inj.delayed = append(inj.delayed, inj.detach(ctx, send))
@@ -90,6 +92,7 @@ func (inj *Injector) arrive(
 		released = make(chan struct{})
 		inj.held = append(inj.held, released)
 	}
+
 	inj.n++
 	inj.inFlight++
 	inj.maxInFlight = max(inj.maxInFlight, inj.inFlight)
@@ -122,12 +125,14 @@ func (inj *Injector) wait(ctx context.Context, released chan struct{}, send func
 		return true
 	case <-ctx.Done():
 	}
+
 	inj.mu.Lock()
 	defer inj.mu.Unlock()
 	i := slices.Index(inj.held, released)
 	if i < 0 { // released concurrently
 		return true
 	}
+
 	inj.held = slices.Delete(inj.held, i, i+1)
 	inj.delayed = append(inj.delayed, inj.detach(ctx, send))
 	return false
@@ -137,8 +142,10 @@ func (inj *Injector) wait(ctx context.Context, released chan struct{}, send func
 // for them.
 func (inj *Injector) Release() {
 	inj.mu.Lock()
-	delayed, held := inj.delayed, inj.held
-	inj.delayed, inj.held = nil, nil
+	delayed := inj.delayed
+	held := inj.held
+	inj.delayed = nil
+	inj.held = nil
 	inj.mu.Unlock()
 	for _, send := range delayed {
 		send()

@@ -50,15 +50,18 @@ func writers(c *fixture, existing bool) {
 	if existing {
 		c.put(c.newGuard(), base, "before")
 	}
+
 	seed := rand.Uint64()
 	c.Logf("seed %d", seed)
-	inj, count := c.newInjector(), cmp.Or(c.store.MinInFlight, 16)
+	inj := c.newInjector()
+	count := cmp.Or(c.store.MinInFlight, 16)
 	inj.Plan(func(n int) Fault {
 		if n < count {
 			return Hold
 		}
 		return Pass
 	})
+
 	watch := c.watch()
 	var all sync.WaitGroup
 	r := new(ackTracker)
@@ -66,6 +69,7 @@ func writers(c *fixture, existing bool) {
 		g := c.open(Options{Injector: inj})
 		all.Go(func() { c.writeTwice(g, base+1+tokens.Token(i), r) })
 	}
+
 	c.releaseTogether(inj, count)
 	all.Wait()
 	watch()
@@ -73,6 +77,7 @@ func writers(c *fixture, existing bool) {
 	if inj.MaxInFlight() < count {
 		c.Errorf("at most %d requests were in flight, want %d", inj.MaxInFlight(), count)
 	}
+
 	c.checkHistory()
 }
 
@@ -133,6 +138,7 @@ func (c *fixture) checkHistory() {
 	if !ok {
 		return
 	}
+
 	var last tokens.Token
 	all := h.History(c.TB, c.scope, c.key)
 	for i, t := range all {
@@ -178,6 +184,7 @@ func (c *fixture) incrementAll(inj *Injector, retries bool) (saved, unknown int)
 	for i := range guards {
 		guards[i] = c.open(Options{Injector: inj, Retries: retries})
 	}
+
 	sem := make(chan struct{}, cmp.Or(c.store.UpdateConcurrency, numWriters))
 	for i := range numWriters {
 		g := guards[i/2%len(guards)] // updates overlap both within and across guards
@@ -197,6 +204,7 @@ func (c *fixture) incrementAll(inj *Injector, retries bool) (saved, unknown int)
 			}
 		})
 	}
+
 	all.Wait()
 	return saved, unknown
 }

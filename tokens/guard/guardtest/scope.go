@@ -30,7 +30,8 @@ func names(c *fixture) {
 		"@eu-west/" + c.scope, c.scope + " /ü?#\\'\"%41+", c.scope + "é", c.scope + ".a_b-c", c.scope + "X",
 		c.scope + "x",
 	} {
-		g, key := c.open(Options{Scope: scope}), c.key+string(rune('a'+i))
+		g := c.open(Options{Scope: scope})
+		key := c.key + string(rune('a'+i))
 		c.must(g.Put(c.withFence(scope, base+tokens.Token(9-i)), key, []byte(scope)), "Put in "+scope)
 		c.wantErr(g.Put(c.withFence(scope, base), key, nil), "Put with a lower token", guard.ErrStale)
 	}
@@ -39,7 +40,8 @@ func names(c *fixture) {
 // twoScopes checks that the tokens of different scopes are independent.
 func twoScopes(c *fixture) {
 	other := c.scope + "-other"
-	g, h := c.newGuard(), c.open(Options{Scope: other})
+	g := c.newGuard()
+	h := c.open(Options{Scope: other})
 	c.put(g, base+100, "a")
 	c.must(h.Put(c.withFence(other, base+5), c.key+"-2", []byte("b")), "Put with a lower token of another lease")
 	c.put(g, base+100, "c")
@@ -65,6 +67,7 @@ func wrongScope(c *fixture) {
 			}
 		}
 	}
+
 	c.wantStored(base+5, "mine")
 	c.put(c.newGuard(), base+5, "still mine")
 }
@@ -76,6 +79,7 @@ func otherToken(c *fixture) {
 	for _, s := range others {
 		ctx = guard.With(ctx, guard.Fence{Scope: s, Token: base + 1})
 	}
+
 	for _, op := range operations() {
 		c.wantErr(op.do(c.ctx, g, c.key), op.name+" without a token", guard.ErrNoToken)
 		err := op.do(ctx, g, c.key)
@@ -96,11 +100,13 @@ type rescoper interface {
 
 func rescope(c *fixture) {
 	to := c.scope + "-new"
-	g, err := c.open(Options{Scope: to}), error(nil)
+	g := c.open(Options{Scope: to})
+	err := error(nil)
 	r, ok := g.(rescoper)
 	if !ok {
 		c.Skip("the guard has no Rescope")
 	}
+
 	old := c.newGuard()
 	c.put(old, base+50, "a")
 	ctx := c.withFence(to, base+3) // lower tokens are valid in another scope
@@ -110,13 +116,16 @@ func rescope(c *fixture) {
 	for _, op := range append(writes[:len(writes):len(writes)], read) {
 		c.wantErr(op.do(c.withToken(base+50), old, c.key), op.name+" by the old holder", guard.ErrScope)
 	}
+
 	for _, op := range c.documentOps() {
 		c.wantErr(op.do(c.withToken(base+60), c.newGuard(), c.key), op.name+" under the old name", guard.ErrScope)
 	}
+
 	got, err := g.Get(ctx, c.key)
 	if string(got) != "a" || err != nil {
 		c.Errorf("Get: got %q (%v), want the data unchanged", got, err)
 	}
+
 	c.must(g.Put(ctx, c.key, []byte("b")), "Put")
 	c.wantErr(g.Put(c.withFence(to, base+2), c.key, nil), "Put with a lower token", guard.ErrStale)
 }

@@ -108,6 +108,7 @@ func (c *fixture) readDuringWrite(inj *Injector, writeDone <-chan error, timeout
 		got, err = newer.Get(c.withToken(base+2), c.key)
 		return err
 	})
+
 	select {
 	case err := <-readDone:
 		inj.Release()
@@ -116,6 +117,7 @@ func (c *fixture) readDuringWrite(inj *Injector, writeDone <-chan error, timeout
 		inj.Release()
 		c.must(<-readDone, "Get by the new holder")
 	}
+
 	err := <-writeDone
 	switch {
 	case err == nil && string(got) != "stale":
@@ -126,6 +128,7 @@ func (c *fixture) readDuringWrite(inj *Injector, writeDone <-chan error, timeout
 	if data := c.data(); data != string(got) {
 		c.Errorf("the store has %q after the new holder read %q (old holder's Put: %v)", data, got, err)
 	}
+
 	c.put(newer, base+2, "newer")
 	c.wantStored(base+2, "newer")
 }

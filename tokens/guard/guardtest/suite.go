@@ -51,6 +51,7 @@ func Run(t *testing.T, s Store) {
 			report(t, "guardtest: %s skips %q: %s", s.Name, c.name, reason)
 		}
 	}
+
 	report(t, "guardtest: %s ran %d of %d cases", s.Name, ran, len(all))
 }
 

@@ -25,10 +25,12 @@ func (t *faultyTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if !t.writes(r) {
 		return t.base.RoundTrip(r)
 	}
+
 	body, err := drain(r.Body)
 	if err != nil {
 		return nil, fmt.Errorf("read the request: %w", err)
 	}
+
 	clone := r.Clone(r.Context()) // the caller may modify r after RoundTrip returns
 	var resp *http.Response
 	err = t.injector.Do(r.Context(), func(ctx context.Context) error {

@@ -59,6 +59,7 @@ func lost(c *fixture, retries bool, fault Fault) {
 		}
 		c.wantStored(t, "7")
 	}
+
 	inj.Plan(sequence(fault, Pass))
 	c.must(g.Delete(c.withToken(base+2), c.key), "Delete")
 	c.wantStored(base+2, "")
@@ -121,7 +122,8 @@ func delayedThenSame(c *fixture, retries bool) {
 func delayedThenNewer(c *fixture, retries bool) {
 	for _, op := range writes {
 		for _, existing := range []bool{false, true} {
-			c.key, c.scope = c.key+"x", c.scope+"x"
+			c.key = c.key + "x"
+			c.scope = c.scope + "x"
 			want := ""
 			if existing {
 				want = "before"
@@ -157,6 +159,7 @@ func delayedClaim(c *fixture, retries bool) {
 	if err := c.unanswered(c.withToken(base+2), inj, Delay, claimKey); err == nil {
 		c.Error("Claim without a response: got no error")
 	}
+
 	newer := c.newGuard()
 	c.must(newer.Claim(c.withToken(base+3), c.key), "Claim by the new holder")
 	inj.Plan(nil)
@@ -164,6 +167,7 @@ func delayedClaim(c *fixture, retries bool) {
 	if highest, err := c.newGuard().HighestToken(c.ctx, c.key); highest != base+3 || err != nil {
 		c.Errorf("HighestToken after a delayed claim: got %v (%v), want %v", highest, err, base+3)
 	}
+
 	c.wantErr(read.do(c.withToken(base+2), g, c.key), "Get by the old holder", guard.ErrStale)
 	c.get(newer, base+3, "a")
 }
@@ -190,7 +194,8 @@ func unknownUpdate(c *fixture, retries bool) {
 // unknownThenNewer lets a newer holder claim while the outcome of a write is unknown.
 func unknownThenNewer(c *fixture, retries bool, fault Fault) {
 	for _, op := range writes {
-		c.key, c.scope = c.key+"x", c.scope+"x"
+		c.key = c.key + "x"
+		c.scope = c.scope + "x"
 		c.put(c.newGuard(), base+1, "before")
 		g, inj := c.newFaultyGuard(retries)
 		c.claim(g, base+1)

@@ -143,15 +143,18 @@ func (b *body) interruptible(f func()) (interrupted bool) {
 		f()
 		return false
 	}
+
 	set := make(chan struct{})
 	stop := context.AfterFunc(b.ctx, func() {
 		b.controller.SetReadDeadline(past) // if this is unsupported, f keeps blocking
 		close(set)
 	})
+
 	f()
 	if stop() {
 		return false
 	}
+
 	<-set
 	return true
 }

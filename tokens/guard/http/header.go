@@ -48,6 +48,7 @@ func checkScope(lines []string, scope string) error {
 	if len(lines) > 1 {
 		return newProblem(TypeMalformed, fmt.Sprintf("got %d %s headers, want one", len(lines), HeaderScope))
 	}
+
 	sent, err := unescape(lines[0])
 	switch {
 	case err != nil:

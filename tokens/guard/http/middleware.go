@@ -83,11 +83,13 @@ func (m *middleware) serve(w http.ResponseWriter, r *http.Request, next http.Han
 		next.ServeHTTP(w, r)
 		return
 	}
+
 	f, err := m.fence(r)
 	if err != nil {
 		m.reject(w, r, f, err)
 		return
 	}
+
 	ctx := guard.With(r.Context(), f)
 	if m.drain == nil {
 		if err := m.verifyToken(ctx, f); err != nil {
@@ -97,6 +99,7 @@ func (m *middleware) serve(w http.ResponseWriter, r *http.Request, next http.Han
 		next.ServeHTTP(w, r.WithContext(ctx))
 		return
 	}
+
 	m.serveDraining(w, r.WithContext(ctx), f, next)
 }
 
@@ -117,6 +120,7 @@ func (m *middleware) serveDraining(w http.ResponseWriter, r *http.Request, f gua
 		m.reject(w, r, f, err)
 		return
 	}
+
 	r, b := withBody(ctx, w, r)
 	next.ServeHTTP(w, r)
 	if b.connBroken.Load() && r.ProtoMajor == 1 {
@@ -147,6 +151,7 @@ func (m *middleware) verifyToken(ctx context.Context, f guard.Fence) error {
 	if g == nil {
 		return fmt.Errorf("no guard for lease %q", f.Scope)
 	}
+
 	err := g.Claim(ctx, m.keys...)
 	var current tokens.Token
 	if err == nil {
@@ -154,6 +159,7 @@ func (m *middleware) verifyToken(ctx context.Context, f guard.Fence) error {
 		// Reading before the claim would miss a newer holder that arrives in between.
 		current, err = g.HighestToken(ctx, m.keys...)
 	}
+
 	switch {
 	case err != nil && ctx.Err() != nil:
 		return fmt.Errorf("%w: %w", context.Cause(ctx), err)

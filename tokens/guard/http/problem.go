@@ -91,6 +91,7 @@ func problemOf(f guard.Fence, err error) *Problem {
 		p = newProblem(TypeState,
 			"the request was not processed, retry it; if this persists, the service's fence needs repair")
 	}
+
 	p.Scope, p.Offered = f.Scope, formatToken(f.Token)
 	return p
 }
@@ -162,12 +163,14 @@ func ErrorFromResponse(resp *http.Response) error {
 	if err != nil || media != problemJSON || resp.Body == nil {
 		return nil
 	}
+
 	read, readErr := io.ReadAll(io.LimitReader(resp.Body, maxProblem))
 	resp.Body = &replayBody{io.MultiReader(bytes.NewReader(read), resp.Body), resp.Body}
 	var p Problem
 	if readErr != nil || json.Unmarshal(read, &p) != nil {
 		return nil
 	}
+
 	kind, ours := kinds[p.Type]
 	switch {
 	case !ours || kind.status != resp.StatusCode:

@@ -35,6 +35,7 @@ func NewTransport(base http.RoundTripper, origins Origins) *Transport {
 	if base == nil {
 		base = http.DefaultTransport
 	}
+
 	t := &Transport{base: base, scopes: Origins{}}
 	for o, scope := range origins {
 		u, err := url.Parse(o)
@@ -56,6 +57,7 @@ func (t *Transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if t.err != nil {
 		return nil, abort(r, t.err)
 	}
+
 	scope, listed := t.scopes[originOf(r.URL)]
 	has := len(r.Header.Values(HeaderToken)) > 0
 	if has && t.crossedScopes(r) {
@@ -82,7 +84,8 @@ func (t *Transport) RoundTrip(r *http.Request) (*http.Response, error) {
 func (t *Transport) crossedScopes(r *http.Request) bool {
 	here, listed := t.scopes[originOf(r.URL)]
 	for r.Response != nil {
-		if r = r.Response.Request; r == nil {
+		r = r.Response.Request
+		if r == nil {
 			return true // the source of the redirect is unknown
 		}
 		if scope, ok := t.scopes[originOf(r.URL)]; !ok || !listed || scope != here {

@@ -43,7 +43,8 @@ func CountAttempts(ctx context.Context, headers ...string) (context.Context, *At
 // WrapRetried adds ErrRetried to a non-nil err unless it certainly describes the only attempt. With a
 // custom transport that ignores httptrace, every network error or response counts as retried.
 func (a *Attempts) WrapRetried(err error) error {
-	sent, expected := a.n.Load(), int64(1)
+	sent := a.n.Load()
+	expected := int64(1)
 	if errors.Is(err, guard.ErrNotSent) {
 		expected = 0
 	}

@@ -20,6 +20,7 @@ func (d *Documents) Claim(ctx context.Context, keys ...string) error {
 	case len(keys) == 0:
 		return &guard.InvalidError{Field: "keys", Want: "at least one key for a per-document guard"}
 	}
+
 	for _, k := range keys {
 		if d.seen(k).Token == f.Token {
 			continue
@@ -71,7 +72,8 @@ func (d *Documents) raiseFrom(ctx context.Context, key string, current Item, f g
 	next := current
 	next.Meta = Meta{Scope: f.Scope, Token: f.Token, WriteID: claimID()}
 	if !current.Exists {
-		next.Exists, next.Deleted = true, true
+		next.Exists = true
+		next.Deleted = true
 	}
 	if r, ok := d.Store.(Raiser); ok && current.Exists {
 		next.Version, err = r.Raise(ctx, key, current, next.Meta)
@@ -110,6 +112,7 @@ func (d *Documents) raiseFence(ctx context.Context, t tokens.Token) error {
 			return &guard.FenceLostError{Scope: d.Config.Scope, Claimed: seen, Found: current}
 		}
 	}
+
 	var current tokens.Token
 	err := retryClaim(ctx, fmt.Sprintf("the fence of %q", d.Config.Scope), func() (err error) {
 		current, err = d.Fence.Raise(ctx, t)
@@ -152,6 +155,7 @@ func (d *Documents) HighestToken(ctx context.Context, keys ...string) (highest t
 	if len(keys) == 0 {
 		return 0, &guard.InvalidError{Field: "keys", Want: "at least one key for a per-document guard"}
 	}
+
 	for _, k := range keys {
 		current, err := d.load(ctx, k, guard.Fence{Scope: d.Config.Scope, Token: tokens.Max})
 		if err != nil {

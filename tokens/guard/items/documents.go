@@ -104,6 +104,7 @@ func (d *Documents) validate(keys []string) error {
 	if d.Err != nil {
 		return d.Err
 	}
+
 	for _, k := range keys {
 		if k == "" || len(k) > d.MaxKey || !utf8.ValidString(k) {
 			return guard.Invalidf("key", fmt.Sprintf("%.40s", k), "1 to %d bytes of UTF-8", d.MaxKey)
@@ -124,12 +125,14 @@ func (d *Documents) Get(ctx context.Context, key string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var found Item
 	if d.Fence != nil {
 		found, err = d.load(ctx, key, f)
 	} else {
 		found, err = d.raise(ctx, key, f)
 	}
+
 	switch {
 	case err != nil:
 		return nil, err
@@ -195,6 +198,7 @@ func (d *Documents) remember(key string, current Item) {
 			break
 		}
 	}
+
 	d.last[key] = current
 }
 

@@ -47,6 +47,7 @@ func (d *Documents) write(ctx context.Context, c change) (err error) {
 	if c.fence, err = d.begin(ctx, c.key); err != nil {
 		return err
 	}
+
 	prev, known := d.assumedState(c)
 	uncertain := false // an attempt may have been applied
 	var last error
@@ -80,7 +81,9 @@ func (d *Documents) write(ctx context.Context, c change) (err error) {
 			return fmt.Errorf("%w: another write to %q with the same token may have followed this update",
 				guard.ErrUnknown, c.key)
 		}
-		last, prev, known = o.err, o.current, o.err == nil && !c.needsOld
+		last = o.err
+		prev = o.current
+		known = o.err == nil && !c.needsOld
 	}
 	return unknownIf(uncertain, fmt.Errorf("%w: cannot write %q after %d attempts",
 		guard.ErrBusy, c.key, backoff.MaxConflicts))
@@ -102,6 +105,7 @@ func (d *Documents) prepare(c change, prev Item) (Swap, error) {
 	if d.WriteOnce && prev.Token == c.fence.Token && !isClaim(prev.WriteID) {
 		return Swap{}, fmt.Errorf("%w: key %q, token %v", guard.ErrAlreadyWritten, c.key, c.fence.Token)
 	}
+
 	data, err := c.data(prev)
 	switch {
 	case err != nil:
@@ -173,6 +177,7 @@ func (d *Documents) resolveRejection(
 	case !isConflict && !errors.Is(rejection, ErrFenceMismatch):
 		return outcome{uncertain: uncertain, err: rejection}
 	}
+
 	var current Item
 	var err error
 	if isConflict && conflict.Current != nil {

@@ -73,11 +73,13 @@ func (v *view) Swap(ctx context.Context, s items.Swap) (version string, err erro
 	if err := contextErr(ctx); err != nil {
 		return "", err
 	}
+
 	v.store.mu.Lock()
 	defer v.store.mu.Unlock()
 	if v.fenced && v.store.fences[v.scope] != s.Next.Token {
 		return "", items.ErrFenceMismatch
 	}
+
 	current, err := v.item(s.Key)
 	if err != nil {
 		return "", err
@@ -85,6 +87,7 @@ func (v *view) Swap(ctx context.Context, s items.Swap) (version string, err erro
 	if current.Exists != s.Prev.Exists || current.Version != s.Prev.Version {
 		return "", &items.ConflictError{Current: &current}
 	}
+
 	version = rand.Text()
 	v.store.documents[s.Key] = document{
 		token: s.Next.Token, scope: s.Next.Scope, writeID: s.Next.WriteID,

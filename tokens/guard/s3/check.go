@@ -20,13 +20,16 @@ func (g *Guard) Check(ctx context.Context) error {
 	if g.Err != nil {
 		return g.Err
 	}
-	s, object := g.store, objects.DataPrefix("coordd-check")+rand.Text()
+
+	s := g.store
+	object := objects.DataPrefix("coordd-check") + rand.Text()
 	if err := s.create(ctx, object, strings.NewReader("check")); err != nil {
 		return fmt.Errorf("check bucket %q: %w", s.bucket, err)
 	}
 	defer func() {
 		_, _ = s.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &s.bucket, Key: &object})
 	}()
+
 	wrong := strings.Repeat("0", 32) // matches no ETag
 	for condition, in := range map[string]s3.PutObjectInput{
 		"If-None-Match: *": {IfNoneMatch: aws.String("*")},

@@ -53,6 +53,7 @@ func classify(err error) error {
 	if items.IsConnectError(err) || isCredentialError(err) {
 		return fmt.Errorf("%w: %w", guard.ErrNotSent, err)
 	}
+
 	switch s := status(err); {
 	case s == http.StatusRequestTimeout: // from a proxy; S3 reports its own timeouts as 400
 	case slices.Contains(transientCodes, code(err)):

@@ -44,12 +44,14 @@ func New(client *s3.Client, bucket, scope string, options ...Option) *Guard {
 	for _, o := range options {
 		o(&c)
 	}
+
 	switch c.Err = items.ValidateField(c.Field); {
 	case client == nil:
 		c.Err = &guard.InvalidError{Field: "client", Value: "nil", Want: "an S3 client"}
 	case bucket == "":
 		c.Err = &guard.InvalidError{Field: "bucket", Value: bucket, Want: "the name of a bucket"}
 	}
+
 	s := &store{client: client, bucket: bucket, fields: newFields(c.Field), maxSize: maxObject}
 	c.Store = s
 	documents := items.New(c)

@@ -19,7 +19,9 @@ func newFields(token string) fields {
 	f := fields{token: token}
 	f.scope, f.write = items.MetaFields(token)
 	stem := strings.TrimSuffix(f.write, "_write")
-	f.deleted, f.data, f.files = stem+"_deleted", stem+"_data", stem+"_files"
+	f.deleted = stem + "_deleted"
+	f.data = stem + "_data"
+	f.files = stem + "_files"
 	return f
 }
 

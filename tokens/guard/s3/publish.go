@@ -31,6 +31,7 @@ func (g *Guard) Published(ctx context.Context, key string) (guard.Publication, e
 	if err != nil {
 		return guard.Publication{}, err
 	}
+
 	m, _ := g.store.fields.parse(text)
 	meta, err := g.store.fields.meta(key, m)
 	switch {
@@ -39,6 +40,7 @@ func (g *Guard) Published(ctx context.Context, key string) (guard.Publication, e
 	case etag == "" || m[g.store.fields.deleted] != nil:
 		return guard.Publication{}, fmt.Errorf("%w: %q", guard.ErrNotFound, key)
 	}
+
 	list, err := objects.Decode(key, m[g.store.fields.files])
 	return guard.Publication{Scope: meta.Scope, Token: meta.Token, Files: list}, err
 }

@@ -101,6 +101,7 @@ func (s *store) decode(key string, text []byte, etag string) (current items.Item
 	if current.Meta, err = s.fields.meta(key, m); err != nil {
 		return items.Item{}, dataRef{}, err
 	}
+
 	switch {
 	case legacy:
 		current.Data = text
@@ -119,7 +120,8 @@ func (s *store) decode(key string, text []byte, etag string) (current items.Item
 
 // Swap implements items.Store.
 func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
-	m, object := manifest{}, ""
+	m := manifest{}
+	object := ""
 	if w.Next.Deleted {
 		m.set(s.fields.deleted, true)
 	} else {
@@ -129,10 +131,12 @@ func (s *store) Swap(ctx context.Context, w items.Swap) (string, error) {
 		}
 		m.set(s.fields.data, newDataRef(object, w.Next.Data))
 	}
+
 	etag, err := s.swap(ctx, w.Key, m, w.Prev, w.Next.Meta)
 	if err != nil {
 		return "", err
 	}
+
 	s.removeOldData(ctx, w)
 	return version(etag, object), nil
 }
@@ -164,14 +168,17 @@ func (s *store) Raise(ctx context.Context, key string, prev items.Item, next ite
 	if err != nil {
 		return "", err
 	}
+
 	prevETag, object := parseVersion(prev.Version)
 	if etag != prevETag {
 		return "", &items.ConflictError{}
 	}
+
 	m, legacy := s.fields.parse(text)
 	if legacy {
 		return s.Swap(ctx, items.Swap{Key: key, Prev: prev, Next: items.Item{Meta: next, Exists: true, Data: text}})
 	}
+
 	etag, err = s.swap(ctx, key, m, prev, next)
 	return version(etag, object), err
 }
@@ -185,10 +192,12 @@ func (s *store) swap(
 	if err != nil {
 		return "", err
 	}
+
 	in := &s3.PutObjectInput{
 		Bucket: &s.bucket, Key: aws.String(key), Body: bytes.NewReader(text),
 		ContentType: aws.String("application/json"),
 	}
+
 	prevETag, _ := parseVersion(prev.Version)
 	switch {
 	case !prev.Exists:
@@ -198,6 +207,7 @@ func (s *store) swap(
 	default:
 		in.IfMatch = &prevETag
 	}
+
 	ctx, attempts := items.CountAttempts(ctx, "If-Match", "If-None-Match")
 	sent := false
 	out, err := s.client.PutObject(ctx, in, onSent(func() { sent = true }))

@@ -74,6 +74,7 @@ func (d Dialect) statements(t settings) statements {
 		replace:       name.Replace(replace + ` AND {write} = ?`),
 		replaceLegacy: name.Replace(replace + ` AND COALESCE({write}, '') = '' AND COALESCE({token}, 0) = ?`),
 	}
+
 	switch d {
 	case PostgreSQL:
 		// A savepoint would cost two more round trips.
@@ -111,7 +112,8 @@ func (s *statements) useOnConflict() {
 }
 
 func (s *statements) useSavepoint() {
-	s.save, s.release = `SAVEPOINT coordd_fence`, `RELEASE SAVEPOINT coordd_fence`
+	s.save = `SAVEPOINT coordd_fence`
+	s.release = `RELEASE SAVEPOINT coordd_fence`
 }
 
 // useSessionTimeouts limits how long MySQL waits for the next statement, and for the client to read

@@ -32,10 +32,13 @@ func (s documents) load(ctx context.Context, key string) (items.Item, error) {
 	case err != nil:
 		return items.Item{}, err
 	}
-	found.Scope, found.WriteID = scope.String, write.String
+
+	found.Scope = scope.String
+	found.WriteID = write.String
 	if token == nil { // written without a guard
 		return found, nil
 	}
+
 	var err error
 	found.Token, err = parseToken(key, s.Field, token)
 	return found, err
@@ -46,6 +49,7 @@ func (s documents) Swap(ctx context.Context, w items.Swap) (string, error) {
 	if err := s.checkNotNested(ctx); err != nil {
 		return "", err
 	}
+
 	tx, err := s.begin(ctx, nil, w.Next.Token)
 	if moved := (*movedError)(nil); errors.As(err, &moved) {
 		return "", items.ErrFenceMismatch
@@ -62,6 +66,7 @@ func (s documents) Swap(ctx context.Context, w items.Swap) (string, error) {
 	case ctx.Err() != nil:
 		return "", s.dialect.uncommitted(context.Cause(ctx))
 	}
+
 	err = tx.Commit()
 	if s.dialect.classify(err) == busy || strings.HasPrefix(sqlState(err), "23") { // a deferred constraint
 		err = s.dialect.wrap(err)
@@ -75,15 +80,18 @@ func (s documents) write(ctx context.Context, tx *transaction, w items.Swap) (bo
 	if !w.Next.Deleted {
 		data = append([]byte{}, w.Next.Data...)
 	}
+
 	args := []any{
 		data, int64(w.Next.Token), s.dialect.text(w.Next.Scope), s.dialect.text(w.Next.WriteID), s.dialect.text(w.Key),
 	}
+
 	switch {
 	case w.Prev.WriteID != "":
 		return changed(tx.ExecContext(ctx, s.sql.replace, append(args, s.dialect.text(w.Prev.WriteID))...))
 	case w.Prev.Exists:
 		return changed(tx.ExecContext(ctx, s.sql.replaceLegacy, append(args, int64(w.Prev.Token))...))
 	}
+
 	inserted, err := changed(tx.ExecContext(ctx, s.sql.insert, args...))
 	if s.dialect.isDuplicate(err) {
 		return false, nil

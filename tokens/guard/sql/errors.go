@@ -193,6 +193,7 @@ func firstCode(err error, code func(error) int64) int64 {
 	if n := code(err); n != 0 {
 		return n
 	}
+
 	switch e := err.(type) {
 	case interface{ Unwrap() error }:
 		return firstCode(e.Unwrap(), code)
@@ -213,6 +214,7 @@ func intField(v reflect.Value, field string) int64 {
 	if v.Kind() != reflect.Struct {
 		return 0
 	}
+
 	f := v.FieldByName(field)
 	switch {
 	case !f.IsValid():

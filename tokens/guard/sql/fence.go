@@ -28,6 +28,7 @@ func (f fence) Raise(ctx context.Context, t tokens.Token) (tokens.Token, error) 
 	if f.dialect != MySQL {
 		return f.raise(ctx, f.db, t)
 	}
+
 	conn, err := f.db.Conn(ctx)
 	if err != nil {
 		return 0, f.dialect.wrap(err)
@@ -57,7 +58,9 @@ func (f fence) raise(ctx context.Context, q querier, t tokens.Token) (tokens.Tok
 	if current >= t || err != nil {
 		return current, err
 	}
-	scope, token := f.dialect.text(f.Scope()), int64(t)
+
+	scope := f.dialect.text(f.Scope())
+	token := int64(t)
 	switch {
 	case f.sql.insertFence == "":
 		_, err = q.ExecContext(ctx, f.sql.raise, scope, token)
@@ -66,6 +69,7 @@ func (f fence) raise(ctx context.Context, q querier, t tokens.Token) (tokens.Tok
 	default:
 		_, err = q.ExecContext(ctx, f.sql.raise, token, scope, token)
 	}
+
 	lostRace := f.dialect.isDuplicate(err) || sqlState(err) == stateStale
 	if err != nil && !lostRace {
 		return 0, f.dialect.wrap(err)
@@ -112,8 +116,10 @@ func parseToken(key, field string, v any) (tokens.Token, error) {
 	case int64, uint64:
 		isInt = true
 	case []byte: // drivers that use the text protocol
-		text, isInt = string(v), true
+		text = string(v)
+		isInt = true
 	}
+
 	n, err := strconv.ParseInt(text, 10, 64)
 	if !isInt || err != nil || n < 1 || n > int64(tokens.Max) {
 		return 0, &guard.CorruptTokenError{Key: key, Field: field, Value: text[:min(len(text), 40)]}

@@ -46,7 +46,8 @@ func Table(name string) Option {
 // the scope and write ID are stored in x_scope and x_write.
 func Field(name string) Option {
 	return func(c *items.Config, t *settings) {
-		c.Field, t.token = name, name
+		c.Field = name
+		t.token = name
 		t.scope, t.write = items.MetaFields(name)
 		c.Err = cmp.Or(c.Err, items.ValidateField(name))
 	}
@@ -60,7 +61,8 @@ func WriteOnce() Option { return func(c *items.Config, _ *settings) { c.WriteOnc
 func RejectUnfenced() Option { return func(c *items.Config, _ *settings) { c.RejectUnfenced = true } }
 
 func configure(opts []Option) (c items.Config, t settings) {
-	t.name, t.idle = "coordd_document", defaultIdleTimeout
+	t.name = "coordd_document"
+	t.idle = defaultIdleTimeout
 	Field(items.DefaultField)(&c, &t)
 	for _, o := range opts {
 		o(&c, &t)
@@ -76,7 +78,9 @@ func New(db *sql.DB, dialect Dialect, scope string, opts ...Option) *Guard {
 	if dialect != SQLite {
 		g.idle = t.idle
 	}
-	c.Scope, c.Store, c.Fence = scope, documents{g}, fence{g}
+	c.Scope = scope
+	c.Store = documents{g}
+	c.Fence = fence{g}
 	c.Err = cmp.Or(c.Err, dialect.validate())
 	g.Documents = items.New(c)
 	return g

@@ -83,6 +83,7 @@ func (g *Guard) tryWriteMarker(ctx context.Context, tx *transaction, m marker) e
 	} else if err != nil {
 		return err
 	}
+
 	_, err := tx.ExecContext(ctx, g.sql.insertMarker, args...)
 	return err
 }
@@ -129,6 +130,7 @@ func (g *Guard) findMarker(ctx context.Context, m marker) (current tokens.Token,
 		// The read must not use a snapshot from before the lock was granted.
 		opts.Isolation = sql.LevelReadCommitted
 	}
+
 	tx, err := g.beginTx(ctx, opts)
 	if err != nil {
 		return 0, false, err
@@ -138,6 +140,7 @@ func (g *Guard) findMarker(ctx context.Context, m marker) (current tokens.Token,
 	if current, err = g.scanToken(tx.QueryRowContext(ctx, g.sql.exclusive, scope)); err != nil {
 		return 0, false, err
 	}
+
 	var id string
 	err = tx.QueryRowContext(ctx, g.sql.readMarker, scope, int64(m.token), g.dialect.text(m.slot)).Scan(&id)
 	if errors.Is(err, sql.ErrNoRows) {

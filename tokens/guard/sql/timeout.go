@@ -46,10 +46,12 @@ func (g *Guard) beginTx(ctx context.Context, opts *sql.TxOptions) (*transaction,
 		tx, err := g.db.BeginTx(ctx, opts)
 		return &transaction{Tx: tx}, err
 	}
+
 	conn, err := g.db.Conn(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	tx := &transaction{release: func(reuse bool) {
 		if reuse {
 			_, err := conn.ExecContext(ctx, g.sql.restoreTimeouts)

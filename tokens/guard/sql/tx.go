@@ -45,10 +45,12 @@ func (g *Guard) WithinTx(ctx context.Context, opts *sql.TxOptions, f func(contex
 	if err := g.Claim(ctx); err != nil {
 		return err
 	}
+
 	holder, err := guard.From(ctx, g.Scope())
 	if err != nil {
 		return err
 	}
+
 	var last error
 	for n := range backoff.MaxConflicts {
 		if err := backoff.Conflict(ctx, n, last); err != nil {
@@ -169,11 +171,13 @@ func (g *Guard) attempt(
 	if err := g.setSavepoint(ctx, tx); err != nil {
 		return g.dialect.classify(err) == busy, g.dialect.uncommitted(err)
 	}
+
 	start := time.Now()
 	fnErr := f(context.WithValue(ctx, txKey{g.db, g.Scope()}, true), tx.Tx)
 	if g.dialect.mayRollBack(fnErr) {
 		return true, fnErr
 	}
+
 	err = g.writeMarker(ctx, tx, m) // even if f failed, because it may have ended the transaction
 	switch {
 	case errors.Is(err, guard.ErrUnknown):
@@ -189,6 +193,7 @@ func (g *Guard) attempt(
 	case ctx.Err() != nil:
 		return false, g.dialect.uncommitted(context.Cause(ctx))
 	}
+
 	switch err := tx.Commit(); {
 	case err == nil:
 		return false, nil

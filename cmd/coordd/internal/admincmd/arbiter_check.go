@@ -44,6 +44,7 @@ func newArbiterCheck() *cobra.Command {
 		store flagset.Arbiter
 		out   cli.Output
 	)
+
 	cmd := &cobra.Command{
 		Use:   "check",
 		Short: "Check that this machine can use the arbiter",
@@ -63,6 +64,7 @@ that no root register or shard is lost. Run it on every member's machine.`,
 			return printReport(cmd.OutOrStdout(), out, CheckStores(cmd.Context(), replicas, store.ID))
 		},
 	}
+
 	store.Register(cmd.Flags())
 	return out.Register(cmd)
 }
@@ -73,11 +75,13 @@ func CheckStores(ctx context.Context, replicas []replicated.Replica, id string) 
 	if len(replicas) == 1 {
 		limits = singleLimits
 	}
+
 	reports := make([]check.Report, len(replicas))
 	var wg sync.WaitGroup
 	for i, r := range replicas {
 		wg.Go(func() { reports[i] = check.Run(ctx, r.Store.(check.Store), limits) })
 	}
+
 	wg.Wait()
 	var view ReportView
 	for i, r := range reports {

@@ -23,6 +23,7 @@ func newArbiterInit() *cobra.Command {
 		settings setup.Settings
 		out      cli.Output
 	)
+
 	cmd := &cobra.Command{
 		Use:   "init",
 		Short: "Make one to three stores an arbiter, and print its ID",
@@ -49,10 +50,12 @@ of data, use coordd arbiter recover.`,
 			if err != nil {
 				return err
 			}
-			view.ID, view.Cluster = info.ID, info.Cluster
+			view.ID = info.ID
+			view.Cluster = info.Cluster
 			return out.Print(cmd.OutOrStdout(), view)
 		},
 	}
+
 	store.Register(cmd.Flags())
 	registerSettings(cmd.Flags(), &settings)
 	return out.Register(cmd)

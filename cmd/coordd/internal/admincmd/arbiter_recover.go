@@ -55,6 +55,7 @@ until you run coordd job resume.`,
 		Args: cobra.ArbitraryArgs,
 		RunE: o.run,
 	}
+
 	fs := cmd.Flags()
 	o.store.Register(fs)
 	fs.StringVar(&o.dataDir, "data-dir", "", "a member's data `directory`, which has a copy of the root register")
@@ -89,10 +90,12 @@ func (o *recoverOptions) validate() error {
 }
 
 func (o *recoverOptions) run(cmd *cobra.Command, files []string) error {
-	ctx, stderr := cmd.Context(), cmd.ErrOrStderr()
+	ctx := cmd.Context()
+	stderr := cmd.ErrOrStderr()
 	if err := o.validate(); err != nil {
 		return err
 	}
+
 	stores, err := o.store.Replicas(ctx, nil)
 	if err != nil {
 		return err
@@ -102,6 +105,7 @@ func (o *recoverOptions) run(cmd *cobra.Command, files []string) error {
 	if r.Copies, err = o.savedCopies(files); err != nil {
 		return err
 	}
+
 	fmt.Fprintln(stderr, "Reading the stores.")
 	view, err := o.plan(ctx, &r, stores)
 	if err != nil {
@@ -109,6 +113,7 @@ func (o *recoverOptions) run(cmd *cobra.Command, files []string) error {
 	} else if err := o.out.Print(cmd.OutOrStdout(), view); err != nil || o.check {
 		return err
 	}
+
 	fmt.Fprintln(stderr, "Warning: ALL members must be stopped. One that still uses other stores would form a second\n"+
 		"cluster, and both would grant the same leases.")
 	if !o.yes {
@@ -120,6 +125,7 @@ func (o *recoverOptions) run(cmd *cobra.Command, files []string) error {
 		fmt.Fprintln(stderr, "The recovery is unfinished. Do not start the members yet.")
 		return ChangeError(err)
 	}
+
 	fmt.Fprintln(stderr, "Done. Start the members, and then run coordd job resume.")
 	return nil
 }
@@ -130,6 +136,7 @@ func (o *recoverOptions) savedCopies(files []string) (copies []arbiter.Register,
 	if _, err := os.Stat(own); o.dataDir != "" && !errors.Is(err, os.ErrNotExist) {
 		files = append(files, own)
 	}
+
 	for _, file := range files {
 		data, err := os.ReadFile(file)
 		saved, invalid := registers.DecodeSnapshot(data)
@@ -162,6 +169,7 @@ func (o *recoverOptions) plan(
 		}
 		r.Copies = append(r.Copies, reg)
 	}
+
 	root, err := r.Plan(time.Now())
 	switch {
 	case errors.Is(err, registers.ErrNoRecord):
@@ -184,6 +192,7 @@ func (o *recoverOptions) apply(
 	} else if err := replicated.Recover(ctx, stores, opts); err != nil {
 		return err
 	}
+
 	fmt.Fprintln(stderr, "Rewriting the shards and the root register.")
 	set := replicated.New(o.store.ID, stores, nil)
 	defer set.Close()

@@ -31,6 +31,7 @@ func newArbiterShow() *cobra.Command {
 		all   bool
 		out   cli.Output
 	)
+
 	cmd := &cobra.Command{
 		Use:   "show",
 		Short: "Show a cluster's registers",
@@ -53,6 +54,7 @@ arbiter. It changes nothing, and works while all members are down.`,
 			return out.Print(cmd.OutOrStdout(), view)
 		},
 	}
+
 	store.Register(cmd.Flags())
 	cmd.Flags().BoolVar(&all, "leases", false, "show each lease in the shards")
 	return out.Register(cmd)
@@ -94,11 +96,14 @@ func inspect(ctx context.Context, store arbiter.Store, all bool) (RegistersView,
 	if reg.Version == 0 {
 		return view, &arbiter.DamagedError{Key: authority.RootKey, Problem: "is missing"}
 	}
+
 	root, err := authority.DecodeRoot(reg.Data)
 	if err != nil {
 		return view, decodeError(authority.RootKey, reg, err)
 	}
-	view.Version, view.Root = reg.Version, &root
+
+	view.Version = reg.Version
+	view.Root = &root
 	shards := make([]shardView, root.Params.Shards.Count)
 	reads, ctx := errgroup.WithContext(ctx)
 	reads.SetLimit(maxConcurrentReads)
@@ -111,6 +116,7 @@ func inspect(ctx context.Context, store arbiter.Store, all bool) (RegistersView,
 	if err := reads.Wait(); err != nil {
 		return view, err
 	}
+
 	view.Shards = slices.DeleteFunc(shards, func(s shardView) bool { return s.Leases == 0 })
 	return view, nil
 }
@@ -123,20 +129,24 @@ func inspectShard(
 	if err != nil {
 		return shardView{}, err
 	}
+
 	content, err := leasetable.DecodeShard(reg.Data)
 	if err != nil {
 		return shardView{}, decodeError(key, reg, err)
 	}
+
 	view := shardView{
 		Shard: shard, Version: reg.Version, Epoch: content.Epoch, State: shardState(content, root),
 		Leases: len(content.Leases),
 	}
+
 	for _, fill := range leasetable.OpenShard(rules.Set{}, content, shard, root.Params.Shards, 0).Fill() {
 		view.Bytes = fill
 	}
 	if !all {
 		return view, nil
 	}
+
 	for _, l := range content.Leases {
 		view.Held = append(view.Held, heldView{l.Name, l.Token, l.Owner, l.TTL.Milliseconds(), l.Broken, l.Stamp})
 	}
@@ -162,6 +172,7 @@ func (v RegistersView) WriteText(w io.Writer) {
 		fmt.Fprintln(w, "The arbiter is initialized, and no member has started a cluster in it yet.")
 		return
 	}
+
 	v.writeRoot(w)
 	writeSection(w, "MEMBER\tADDRESS\tSERVER ID", v.Root.Members, func(m authority.Member) []string {
 		return []string{m.Name, m.Address, m.ServerID}
@@ -170,6 +181,7 @@ func (v RegistersView) WriteText(w io.Writer) {
 		fmt.Fprintln(w)
 		writeChanges(w, v.Root.History)
 	}
+
 	fmt.Fprintln(w)
 	v.writeShards(w)
 }
@@ -180,6 +192,7 @@ func (v RegistersView) writeRoot(w io.Writer) {
 	if r.RaftEpoch < r.Epoch {
 		epoch += fmt.Sprintf(" (last Raft epoch %d)", r.RaftEpoch)
 	}
+
 	grace := "ended"
 	if !r.GraceDone {
 		grace = fmt.Sprintf("ends %v after the takeover", r.Grace())
@@ -187,6 +200,7 @@ func (v RegistersView) writeRoot(w io.Writer) {
 	if r.Mode == authority.Raft {
 		grace = ""
 	}
+
 	cli.WriteFields(w,
 		"cluster", r.Cluster.String(),
 		"root register", fmt.Sprintf("version %d, last written by %s",
@@ -207,6 +221,7 @@ func (v RegistersView) writeShards(w io.Writer) {
 		fmt.Fprintln(w, "no shard holds a lease")
 		return
 	}
+
 	cli.WriteTable(w, "SHARD\tEPOCH\tSTATE\tLEASES\tBYTES\tVERSION", v.Shards, func(s shardView) []string {
 		usage := formatUsage(s.Bytes, v.Root.Params.Shards.Bytes)
 		return []string{
@@ -214,10 +229,12 @@ func (v RegistersView) writeShards(w io.Writer) {
 			fmt.Sprint(uint64(s.Version)),
 		}
 	})
+
 	var held []heldView
 	for _, s := range v.Shards {
 		held = append(held, s.Held...)
 	}
+
 	writeSection(w, "LEASE\tTOKEN\tHELD BY\tTTL", held, func(l heldView) []string {
 		ttl := (time.Duration(l.TTLMS) * time.Millisecond).String()
 		if l.Broken {

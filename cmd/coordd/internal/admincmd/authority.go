@@ -61,7 +61,8 @@ func printHistory(w io.Writer, out cli.Output, resp *coorddv1.StatusResponse) er
 	}
 	view := HistoryView{Epoch: c.GetEpoch(), Changes: transitions(c.GetAuthority().GetHistory())}
 	if a := c.GetAuthority(); a != nil {
-		view.Epoch, view.arbiter = a.GetEpoch(), true
+		view.Epoch = a.GetEpoch()
+		view.arbiter = true
 	}
 	return out.Print(w, view)
 }

@@ -18,6 +18,7 @@ func newAuthorityRaiseEpoch() *cobra.Command {
 		op cli.AdminCall
 		to uint32
 	)
+
 	cmd := &cobra.Command{
 		Use:   "raise-epoch --to EPOCH",
 		Short: "Raise the epoch, and with it all future tokens",
@@ -40,6 +41,7 @@ The epoch cannot be lowered again, and ends at %d.`, node.MaxRequestedEpoch, tok
 			return op.Print(cmd.OutOrStdout(), view)
 		},
 	}
+
 	cmd.Flags().Uint32Var(&to, "to", 0, "the new `epoch` (required)")
 	return op.Register(cmd, cli.AdminTimeout)
 }

@@ -18,6 +18,7 @@ func NewCert() *cobra.Command {
 
 If the files exist, the command keeps the key and replaces the certificate
 atomically. Running processes reload it. A certificate never outlives its CA.`
+
 	var hosts []string
 	var ephemeral bool
 	ca := certCommand(3650, &cobra.Command{
@@ -26,6 +27,7 @@ atomically. Running processes reload it. A certificate never outlives its CA.`
 Anyone with ca.key can act as a member, so keep it off those machines.`,
 		Example: `  coordd cert ca --dir certs`,
 	}, func(dir, _ string, lifetime time.Duration) (pki.Files, error) { return pki.CreateCA(dir, lifetime) })
+
 	member := certCommand(365, &cobra.Command{
 		Use: "member NAME", Short: "Create or renew a member certificate", Args: cobra.ExactArgs(1),
 		Long: `Writes NAME.pem and NAME.key. The certificate is valid only for the given hosts.
@@ -40,6 +42,7 @@ List the member's advertised host and any other by which it is dialed. With
 		}
 		return pki.Member(dir, name, lifetime, hosts...)
 	})
+
 	member.Flags().StringSliceVar(&hosts, "host", nil,
 		"the member's `hosts`: DNS names or IP addresses, comma-separated")
 	member.Flags().BoolVar(&ephemeral, "ephemeral", false, "create one certificate for all ephemeral members")
@@ -82,7 +85,8 @@ func certCommand(
 type certView pki.Files
 
 func (v certView) WriteText(w io.Writer) {
-	wrote, flags := v.Cert, "--ca "+cli.ShellQuote(v.CA)
+	wrote := v.Cert
+	flags := "--ca " + cli.ShellQuote(v.CA)
 	if !v.Renewed {
 		wrote += ", " + v.Key
 	}

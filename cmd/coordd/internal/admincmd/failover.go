@@ -30,6 +30,7 @@ func NewFailover() *cobra.Command {
 		force bool
 		to    = flagset.Choice{Options: []string{ToFallback, ToRaft}}
 	)
+
 	cmd := &cobra.Command{
 		Use:   "failover --to fallback|raft",
 		Short: "Switch to fallback mode, or back to Raft",
@@ -66,6 +67,7 @@ leases may expire.`,
 			})
 		},
 	}
+
 	cmd.Flags().Var(&to, "to", "target mode (required)")
 	cmd.Flags().BoolVar(&force, "force", false, "with --to raft, do not wait for unreachable members")
 	return op.Register(cmd, failoverTimeout)
@@ -94,6 +96,7 @@ func NewTakeover() *cobra.Command {
 		op    cli.AdminCall
 		force bool
 	)
+
 	cmd := &cobra.Command{
 		Use:   "takeover --force",
 		Short: "Force a takeover after losing all takeover candidates",
@@ -120,6 +123,7 @@ arbiter, both sides may grant the same lease, and only fencing protects your dat
 			return err
 		},
 	}
+
 	cmd.Flags().BoolVar(&force, "force", false, "confirm that all takeover candidates are permanently lost")
 	return op.Register(cmd, failoverTimeout)
 }
@@ -137,6 +141,7 @@ func showProgress(w io.Writer, what string, timeout time.Duration) (end func()) 
 	if !cli.IsTerminal(w) {
 		return func() {}
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
 	go func() {

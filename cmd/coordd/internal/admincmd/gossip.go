@@ -118,10 +118,12 @@ func readKey(in io.Reader, file string) ([]byte, error) {
 		defer f.Close()
 		in = f
 	}
+
 	text, err := io.ReadAll(io.LimitReader(in, limit))
 	if err != nil {
 		return nil, fmt.Errorf("key file %s: %w", file, err)
 	}
+
 	key, err := base64.StdEncoding.Strict().DecodeString(strings.TrimSpace(string(text)))
 	if err != nil || len(key) == 0 {
 		return nil, cli.Usagef("key file %s: want one key of 16, 24 or 32 bytes in base64", file)

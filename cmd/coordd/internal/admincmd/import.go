@@ -59,6 +59,7 @@ are still held, the command lists up to %d of them and does nothing.`, locktable
 			return failed
 		},
 	}
+
 	i.register(cmd.Flags())
 	return i.out.Register(cmd)
 }
@@ -91,10 +92,12 @@ func (i *lockImport) run(ctx context.Context) (ImportedView, error) {
 		}
 		view.Cluster = &now
 	}
+
 	found, err := i.read(ctx)
 	if err != nil {
 		return view, err
 	}
+
 	view.fill(i, found)
 	switch {
 	case found.Live > 0:
@@ -103,11 +106,14 @@ func (i *lockImport) run(ctx context.Context) (ImportedView, error) {
 	case i.dryRun || view.alreadyAbove():
 		return view, nil
 	}
+
 	raised, err := raiseEpoch(ctx, &i.op, view.RequiredEpoch)
 	if err != nil {
 		return ImportedView{}, err
 	}
-	view.Cluster, view.Raised = &raised, raised.Epoch > raised.Before
+
+	view.Cluster = &raised
+	view.Raised = raised.Epoch > raised.Before
 	return view, nil
 }
 

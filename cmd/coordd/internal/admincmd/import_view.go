@@ -45,21 +45,30 @@ type invalidKeyView struct {
 }
 
 func (v *ImportedView) fill(i *lockImport, f locktable.Findings) {
-	v.Table, v.DryRun = i.table.Table, i.dryRun
-	v.Locks, v.MaxToken, v.MaxTokenKey, v.Counter, v.IssuedDuringScan = f.Locks, f.MaxToken, f.MaxTokenKey, f.Counter,
-		f.IssuedDuringScan
+	v.Table = i.table.Table
+	v.DryRun = i.dryRun
+	v.Locks = f.Locks
+	v.MaxToken = f.MaxToken
+	v.MaxTokenKey = f.MaxTokenKey
+	v.Counter = f.Counter
+	v.IssuedDuringScan = f.IssuedDuringScan
 	v.Units = []string{}
 	for _, u := range f.Units {
 		v.Units = append(v.Units, u.String())
 	}
-	v.Live, v.LiveLocks = f.Live, []lockView{}
+
+	v.Live = f.Live
+	v.LiveLocks = []lockView{}
 	for _, l := range f.LiveList {
 		v.LiveLocks = append(v.LiveLocks, lockView{l.Key, l.Session, l.Token, cli.OptionalTime(l.Expiry)})
 	}
-	v.Invalid, v.InvalidKeys = f.Invalid, []invalidKeyView{}
+
+	v.Invalid = f.Invalid
+	v.InvalidKeys = []invalidKeyView{}
 	for _, u := range f.InvalidKeys {
 		v.InvalidKeys = append(v.InvalidKeys, invalidKeyView{u.Key, u.Err.Error()})
 	}
+
 	v.RequiredEpoch = locktable.EpochAbove(f.MaxToken)
 }
 
@@ -68,10 +77,12 @@ func (v ImportedView) WriteText(w io.Writer) {
 	if v.MaxTokenKey != "" {
 		highest += ", in " + v.MaxTokenKey
 	}
+
 	issued := ""
 	if v.IssuedDuringScan > 0 {
 		issued = fmt.Sprintf("%d tokens during the scan", v.IssuedDuringScan)
 	}
+
 	cli.WriteFields(w,
 		"table", v.Table,
 		"locks", fmt.Sprintf("%d (%d held)", v.Locks, v.Live),
@@ -79,6 +90,7 @@ func (v ImportedView) WriteText(w io.Writer) {
 		"highest token", highest,
 		"issued", issued,
 		"needs", fmt.Sprintf("epoch %d", v.RequiredEpoch))
+
 	writeSection(w, "HELD LOCK\tBY\tTOKEN\tUNTIL", v.LiveLocks, func(l lockView) []string {
 		until := "forever"
 		if l.Until != nil {
@@ -86,9 +98,11 @@ func (v ImportedView) WriteText(w io.Writer) {
 		}
 		return []string{l.Key, l.Session, strconv.FormatUint(l.Token, 10), until}
 	})
+
 	writeSection(w, "INVALID LEASE NAME\tREASON", v.InvalidKeys, func(k invalidKeyView) []string {
 		return []string{k.Key, k.Reason}
 	})
+
 	fmt.Fprintf(w, "\n%s\n", v.outcome())
 	if v.IssuedDuringScan > 0 {
 		fmt.Fprintln(w, "old workers are still running; stop them and run this again")

@@ -17,6 +17,7 @@ func NewRemove() *cobra.Command {
 		op    cli.AdminCall
 		force bool
 	)
+
 	cmd := &cobra.Command{
 		Use:   "remove NAME",
 		Short: "Remove a member permanently",
@@ -32,6 +33,7 @@ member first. To remove the leader, run coordd transfer-leadership first.`,
 			})
 		},
 	}
+
 	cmd.Flags().BoolVar(&force, "force", false, "remove the member even if it is running")
 	return op.Register(cmd, cli.AdminTimeout)
 }

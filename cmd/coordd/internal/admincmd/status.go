@@ -36,6 +36,7 @@ func NewStatus() *cobra.Command {
 		op   cli.ClientCall
 		view statusView
 	)
+
 	cmd := &cobra.Command{
 		Use:   "status [NAME]",
 		Short: "Show the cluster's status, or a lease",
@@ -90,6 +91,7 @@ wait for a member that is starting.`,
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
+
 	cmd.Flags().BoolVarP(&view.verbose, "verbose", "v", false,
 		"also show the state of the protocol, checkpoints and topics")
 	return op.Register(cmd)
@@ -111,12 +113,14 @@ func (v *statusView) addJobs(ctx context.Context, records runs.Backend) {
 		v.verdict.Problems = append(v.verdict.Problems,
 			&coorddv1.Problem{Cause: cause, NextStep: "run coordd job list, then coordd job show JOB"})
 	}
+
 	health.ExceptJobs(v.verdict.Survival, list.Jobs)
 	counts := map[runs.State]int{}
 	for _, j := range list.Jobs {
 		j.Pause = cmp.Or(list.Pause, j.Pause)
 		counts[j.State()]++
 	}
+
 	for _, state := range slices.Sorted(maps.Keys(counts)) {
 		v.jobs = strings.TrimPrefix(fmt.Sprintf("%s, %d %s", v.jobs, counts[state], state), ", ")
 	}
@@ -156,6 +160,7 @@ func (v statusView) WriteText(w io.Writer) {
 	if c == nil {
 		return
 	}
+
 	writeMembers(w, slices.Concat(c.Members, c.Unjoined))
 	writeStores(w, c.Authority.GetArbiter().GetStores())
 	held := fmt.Sprintf("%d held", c.Leases)
@@ -164,17 +169,20 @@ func (v statusView) WriteText(w io.Writer) {
 	} else if v.granting() {
 		held += fmt.Sprintf(", %d waiting", c.Waiters)
 	}
+
 	var drilled []string
 	for _, m := range c.Members {
 		if m.Settings["enable-drills"] != "" || c.Drills && m.Name == c.Node {
 			drilled = append(drilled, m.Name)
 		}
 	}
+
 	slices.Sort(drilled)
 	drills := strings.Join(drilled, ", ")
 	if drills != "" {
 		drills = "coordd drill can partition or restart " + drills + " (--enable-drills)"
 	}
+
 	fmt.Fprintln(w)
 	cli.WriteFields(w, "jobs", v.jobs, "leases", held, "releases", mixedReleases(c), "DRILLS", drills)
 	writeDomains(w, c)
@@ -195,6 +203,7 @@ func mixedReleases(c *coorddv1.ClusterStatus) string {
 	if len(names) < 2 {
 		return ""
 	}
+
 	text := "MIXED: "
 	for _, release := range slices.Sorted(maps.Keys(names)) {
 		slices.Sort(names[release])

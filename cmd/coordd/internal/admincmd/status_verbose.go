@@ -18,6 +18,7 @@ func clusterFields(c *coorddv1.ClusterStatus) []string {
 	if c.Leader != "" {
 		leader = fmt.Sprintf("%s at %s, term %d, epoch %d", c.Leader, c.LeaderAddress, c.Term, c.Epoch)
 	}
+
 	level := ""
 	if c.FeatureLevel > 0 {
 		level = fmt.Sprint(c.FeatureLevel)
@@ -37,15 +38,18 @@ func authorityFields(c *coorddv1.ClusterStatus) []string {
 	if a == nil {
 		return nil
 	}
+
 	arbiter := health.DescribeArbiter(a.Arbiter)
 	if a.Mode == "" {
 		return []string{"authority", "unknown (root register not read yet)", "arbiter", arbiter}
 	}
+
 	mode := fmt.Sprintf("%s, epoch %d", a.Mode, a.Epoch)
 	if changes := transitions(a.History); len(changes) > 0 {
 		last := changes[len(changes)-1]
 		mode += fmt.Sprintf(" since %s (%s by %s)", last.At.Format(time.RFC3339), last.Reason, last.Node)
 	}
+
 	var grace, window string
 	switch mode := authority.Mode(a.Mode); {
 	case mode == authority.Fallback && !a.GraceDone:
@@ -58,6 +62,7 @@ func authorityFields(c *coorddv1.ClusterStatus) []string {
 	case mode == authority.Raft && c.Leader == c.Node:
 		window = "closed"
 	}
+
 	shards := fmt.Sprintf("%d of %d bytes each", a.Shards.GetCount(), a.Shards.GetBytes())
 	if s := a.Shards; s.GetFullestBytes() > 0 {
 		shards += fmt.Sprintf(", largest (shard %d) uses %s", s.Fullest, formatUsage(s.FullestBytes, s.Bytes))
@@ -81,10 +86,12 @@ func jobStateFields(s *coorddv1.JobState) []string {
 	if s == nil {
 		return nil
 	}
+
 	synced := yesNo(s.Synced)
 	if !s.Synced && len(s.Unsynced) > 0 {
 		synced += ": waiting for " + strings.Join(s.Unsynced, ", ")
 	}
+
 	var compaction, gossip string
 	if pending := s.CompactionPendingMembers; len(pending) > 0 {
 		compaction = fmt.Sprintf("%d checkpoints waiting for %s", s.Compactable, strings.Join(pending, ", "))

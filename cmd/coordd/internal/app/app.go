@@ -51,13 +51,16 @@ func NewRoot() *cobra.Command {
 	cli.AddSection(root, "Jobs and leases",
 		runcmd.NewRun(), runcmd.NewCron(), jobcmd.NewJob(), leasecmd.NewLease(), leasecmd.NewFence(),
 		statecmd.NewCheckpoint(), statecmd.NewTopic())
+
 	cli.AddSection(root, "Cluster",
 		servecmd.NewDev(), initcmd.NewInit(), servecmd.NewServe(), admincmd.NewStatus(), uicmd.NewUI(),
 		statecmd.NewEvents(), admincmd.NewTransferLeadership(), admincmd.NewRemove(), admincmd.NewGossip(),
 		admincmd.NewCert())
+
 	cli.AddSection(root, "Failover and recovery",
 		admincmd.NewArbiter(), admincmd.NewAuthority(), admincmd.NewFailover(),
 		admincmd.NewTakeover(), servecmd.NewRecover(), drillcmd.NewDrill())
+
 	root.AddCommand(admincmd.NewImport(), runcmd.NewCopyTo(), newVersion())
 	return cli.Setup(root)
 }

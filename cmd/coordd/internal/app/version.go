@@ -24,6 +24,7 @@ func newVersion() *cobra.Command {
 			return out.Print(cmd.OutOrStdout(), newVersionView())
 		},
 	}
+
 	out.Register(cmd)
 	return cmd
 }

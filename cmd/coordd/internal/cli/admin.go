@@ -59,7 +59,8 @@ func (f *AdminFlags) isLocal() bool { return f.dataDir != "" || f.socket != "" }
 
 // dial returns a connection to each member that the flags name.
 func (f *AdminFlags) dial() (conns []*grpc.ClientConn, err error) {
-	addrs, network := f.addrs, transport.TCP()
+	addrs := f.addrs
+	network := transport.TCP()
 	var tls *transport.TLS
 	if f.isLocal() {
 		addrs, network = flagset.Addresses{"coordd"},
@@ -73,6 +74,7 @@ func (f *AdminFlags) dial() (conns []*grpc.ClientConn, err error) {
 	if f.OneMember && len(addrs) > 1 {
 		return nil, Usagef("this command acts on one member: pass only its address as --addr")
 	}
+
 	for _, addr := range addrs {
 		conn, err := transport.NewClientConn(addr, tls, network)
 		if err != nil {
@@ -185,6 +187,7 @@ func (f *AdminFlags) verifyCluster(ctx context.Context, conn *grpc.ClientConn) e
 	if want.IsZero() && !f.mayMix() {
 		return nil
 	}
+
 	resp, err := coorddv1.NewCoorddClient(conn).Status(ctx, &coorddv1.StatusRequest{})
 	switch {
 	case errors.Is(err, leases.ErrUnknownOutcome): // the command itself was not sent
@@ -195,6 +198,7 @@ func (f *AdminFlags) verifyCluster(ctx context.Context, conn *grpc.ClientConn) e
 	case err != nil || want.IsZero():
 		return err
 	}
+
 	switch got, err := leases.ParseID(resp.GetCluster().GetCluster()); {
 	case err != nil || got.IsZero():
 		return &leases.UnavailableError{Reason: "the member has not joined a cluster yet"}

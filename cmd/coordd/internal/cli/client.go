@@ -52,6 +52,7 @@ func (c *ClientFlags) Env() (env []string) {
 			env = append(env, EnvName(flag)+"="+value)
 		}
 	}
+
 	export(ConfigFlag, config.clientFile)
 	export("addr", c.Addrs.String())
 	export(clusterFlag, c.cluster.String())
@@ -156,7 +157,8 @@ func (c *ClientFlags) Status(
 		if err != nil {
 			return err
 		}
-		if last = resp; !done(resp) {
+		last = resp
+		if !done(resp) {
 			return leases.ErrUnavailable
 		}
 		return nil
@@ -198,10 +200,12 @@ func (f *CredentialFlags) Load() (*transport.TLS, error) {
 	switch { // one kind of credentials on the command line overrides the other in the environment
 	case f.token == "" || f.Cert == "" || fromEnv("cert") == fromEnv(tokenFileFlag):
 	case fromEnv("cert"):
-		f.Cert, f.Key = "", ""
+		f.Cert = ""
+		f.Key = ""
 	default:
 		f.token = ""
 	}
+
 	switch {
 	case f.token == "" && f.CA != "" && f.Cert == "" && f.Key == "":
 		return nil, Usagef("--ca needs credentials: add --cert and --key, or --%s", tokenFileFlag)
@@ -212,6 +216,7 @@ func (f *CredentialFlags) Load() (*transport.TLS, error) {
 	case f.CA == "":
 		return nil, Usagef("--%s requires --ca, so that the token is sent only to members", tokenFileFlag)
 	}
+
 	tls, err := transport.LoadTokenTLS(f.token, f.CA)
 	if err != nil {
 		return nil, Exit(ExitUsage, err)

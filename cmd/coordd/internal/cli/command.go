@@ -27,6 +27,7 @@ func Execute(ctx context.Context, root *cobra.Command, args []string, stdin io.R
 		running = err == nil
 		return err
 	}
+
 	root.SetArgs(args)
 	root.SetIn(stdin)
 	root.SetOut(stdout)
@@ -36,6 +37,7 @@ func Execute(ctx context.Context, root *cobra.Command, args []string, stdin io.R
 	if err != nil && !running { // any error before the command runs is a usage error
 		err = Usagef("%w (see '%s --help')", err, cmd.CommandPath())
 	}
+
 	code := ExitCode(err)
 	if e, ok := errors.AsType[*ExitError](err); err != nil && (!ok || e.Err != nil) {
 		if code == ExitUsage {
@@ -54,7 +56,8 @@ func Execute(ctx context.Context, root *cobra.Command, args []string, stdin io.R
 
 // Setup adds help, environment variables, completion and usage errors to a finished command tree.
 func Setup(root *cobra.Command) *cobra.Command {
-	root.SilenceUsage, root.SilenceErrors = true, true
+	root.SilenceUsage = true
+	root.SilenceErrors = true
 	root.SetVersionTemplate("coordd {{.Version}}\n")
 	root.SetFlagErrorFunc(FlagError)
 	root.SetUsageFunc(writeUsage)
@@ -125,10 +128,12 @@ func FlagError(cmd *cobra.Command, err error) error {
 		return fmt.Errorf("invalid --%s %q: %s", invalid.GetFlag().Name, invalid.GetValue(),
 			flagset.ExpectedValue(invalid.GetFlag(), invalid.Unwrap()))
 	}
+
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok || unknown.GetSpecifiedShortnames() != "" {
 		return err
 	}
+
 	suggestions := flagset.Similar(cmd.Flags(), unknown.GetSpecifiedName())
 	for i := range suggestions {
 		suggestions[i] = "--" + suggestions[i]

@@ -33,6 +33,7 @@ func completeValues(cmd *cobra.Command) {
 	if cmd.ValidArgsFunction == nil {
 		cmd.ValidArgsFunction = cobra.NoFileCompletions
 	}
+
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		words := strings.Split(f.Value.Type(), "|")
 		if _, choice := f.Value.(*flagset.Choice); !choice {
@@ -55,6 +56,7 @@ func CompleteLease(cmd *cobra.Command, args []string, prefix string) (names []st
 	if len(args) > 0 {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
+
 	queryForCompletion(cmd, func(ctx context.Context, c *transport.Conn) {
 		page, _ := c.List(ctx, prefix, "", maxCompletions)
 		for _, l := range page.Leases {
@@ -115,6 +117,7 @@ func queryForCompletion(cmd *cobra.Command, fn func(context.Context, *transport.
 			_ = fs.Set(f.Name, given.Value.String())
 		}
 	})
+
 	_, _ = flagset.ApplyEnv(fs), applyConfig(fs)
 	c, err := conn.Dial()
 	if err != nil {

@@ -64,6 +64,7 @@ func applyConfig(fs *pflag.FlagSet) error {
 	if c.name == "" {
 		return nil
 	}
+
 	file, err := configfile.Read(c.name)
 	if err != nil {
 		return fmt.Errorf("--config %w", err)
@@ -71,11 +72,13 @@ func applyConfig(fs *pflag.FlagSet) error {
 	if !file.Has("name", "listen", "data-dir", "arbiter") {
 		c.clientFile = file.Path
 	}
+
 	c.file = file
 	c.values = map[string]string{}
 	given := func(flag string) bool { return fs.Changed(flag) && c.values[flag] == "" }
 	return file.Each(func(key, value *yaml.Node) (err error) {
-		flag, text := key.Value, value.Value
+		flag := key.Value
+		text := value.Value
 		if c.clientFile != "" {
 			text, err = file.ClientValue(flag, value)
 		} else if flag = c.memberFlag(file, flag, given); fs.Lookup(flag) != nil {

@@ -161,6 +161,7 @@ func explain(err error) string {
 			cause = strings.ReplaceAll(rest, timeout.Error(), "no response") + ", " + timeout.Error()
 		}
 	}
+
 	switch {
 	case next != "":
 	case errors.Is(err, leases.ErrHeld):

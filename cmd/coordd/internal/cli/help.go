@@ -45,10 +45,12 @@ func writeUsage(cmd *cobra.Command) error {
 		writeFlags(w, cmd.Flags())
 		return nil
 	}
+
 	ungrouped := &cobra.Group{Title: "Commands"}
 	if len(cmd.Groups()) > 0 {
 		ungrouped.Title = "Other"
 	}
+
 	for _, g := range append(slices.Clone(cmd.Groups()), ungrouped) {
 		fmt.Fprintf(w, "\n%s:\n", g.Title)
 		for _, c := range cmd.Commands() {
@@ -57,6 +59,7 @@ func writeUsage(cmd *cobra.Command) error {
 			}
 		}
 	}
+
 	fmt.Fprintf(w, "\nMore help: %s COMMAND --help, coordd help exit-codes, coordd help environment\n",
 		cmd.CommandPath())
 	return nil
@@ -79,6 +82,7 @@ func writeFlags(w io.Writer, fs *pflag.FlagSet) {
 		}
 		sections[title].AddFlag(f)
 	})
+
 	for _, title := range titles {
 		fmt.Fprintf(w, "\n%s:\n%s", title, sections[title].FlagUsagesWrapped(helpWidth))
 	}

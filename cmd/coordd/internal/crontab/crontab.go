@@ -72,6 +72,7 @@ func Parse(file, text string, add func(Job) error) (warnings []string, problems 
 			problems = append(problems, fmt.Errorf("%s:%d: %w", file, l.number, err))
 		}
 	}
+
 	errNoJob := errors.New("no job follows this name; remove the comment, or start it with ##")
 
 	var name *line // until a job uses it
@@ -109,7 +110,8 @@ func addNamed(job Job, name *line, add func(Job) error) error {
 		return nil
 	}
 
-	job.Name, job.Flags = name.words[0], name.words[1:]
+	job.Name = name.words[0]
+	job.Flags = name.words[1:]
 	return add(job)
 }
 
@@ -161,6 +163,7 @@ func splitWords(text string) ([]string, error) {
 	} else if len(words) == 0 || words[0][0] == '-' {
 		return nil, errors.New(`the name is missing; write "# coordd: NAME [flags]"`)
 	}
+
 	for i := range words {
 		words[i] = quotedPart.ReplaceAllStringFunc(words[i], func(part string) string {
 			switch part[0] {
@@ -178,7 +181,8 @@ func splitWords(text string) ([]string, error) {
 func parseValue(name, value string) (string, error) {
 	if strings.IndexAny(value, `"'`) == 0 {
 		var closed bool
-		if value, closed = strings.CutSuffix(value[1:], value[:1]); !closed {
+		value, closed = strings.CutSuffix(value[1:], value[:1])
+		if !closed {
 			return "", fmt.Errorf("the value of %s starts with a quote; end the line with the same one", name)
 		}
 	}
@@ -203,6 +207,7 @@ func (l *line) parseJob(text string, vars map[string]string) error {
 	if zone := vars["CRON_TZ"]; zone != "" {
 		job.Schedule = "CRON_TZ=" + zone + " " + job.Schedule
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(vars)) {
 		job.Env = append(job.Env, name+"="+vars[name])
 	}
@@ -222,6 +227,7 @@ func (l *line) parseJob(text string, vars map[string]string) error {
 	if hasPercent {
 		l.warnings = append(l.warnings, `% ends the command and starts its input; write \% for a percent sign`)
 	}
+
 	l.warnings = append(l.warnings, checkCommand(job.Command, vars["PATH"])...)
 	return nil
 }

@@ -43,16 +43,19 @@ func (r *runner) newClient(name string) (*drillClient, error) {
 	if r.cfg.Staging != nil {
 		config.TLS = r.cfg.Staging.TLS
 	}
+
 	conn, err := transport.Dial(config)
 	if err != nil {
 		return nil, err
 	}
+
 	machine := faulty.NewClock(r.clock)
 	c := &drillClient{
 		runner: r, name: name, clock: machine, conn: conn,
 		client: client.New(runsBackend{r.history.Backend(name, conn), conn}, client.WithClock(machine),
 			client.WithOwner(leases.Owner{Label: name}), client.WithLogger(log)),
 	}
+
 	r.clients, r.clientNames = append(r.clients, c), append(r.clientNames, name)
 	return c, nil
 }

@@ -77,6 +77,7 @@ func Run(ctx context.Context, cfg Config, name string, progress func(Event)) (re
 	if len(cfg.Stores) == 0 && name != cloudLost.Name {
 		cfg.Stores = []replicated.Replica{{Store: arbiter.NewMemory(), Name: "memory"}}
 	}
+
 	cfg.setDefaults()
 	r := newRunner(cfg, sc.localTimings(cfg.Production), progress)
 	defer func() {
@@ -89,6 +90,7 @@ func Run(ctx context.Context, cfg Config, name string, progress func(Event)) (re
 	if err := r.start(ctx, sc); err != nil {
 		return Result{}, fmt.Errorf("drill %s: %w", name, r.sampler.explain(err))
 	}
+
 	failure := r.sampler.explain(r.run(ctx, sc))
 	if ctx.Err() != nil {
 		return Result{}, fmt.Errorf("drill %s: %w", name, context.Cause(ctx))

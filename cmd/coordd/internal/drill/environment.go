@@ -71,6 +71,7 @@ func (r *runner) connect(ctx context.Context) error {
 	if c.GetAuthority().GetMode() == "" {
 		return errs.Errorf(leases.ErrInvalid, "the cluster has no reachable arbiter; see coordd status")
 	}
+
 	addrs := map[string]string{}
 	for _, m := range c.GetMembers() {
 		addrs[m.GetName()] = m.GetAddress()
@@ -82,16 +83,19 @@ func (r *runner) connect(ctx context.Context) error {
 	if len(addrs) < 3 {
 		return errs.Errorf(leases.ErrInvalid, "a drill needs at least 3 members, but the cluster has %d", len(addrs))
 	}
+
 	rebootstrap, err := r.addMembers(ctx, c.GetMembers(), addrs)
 	if err != nil {
 		return err
 	}
+
 	a := c.GetAuthority()
 	for _, s := range a.GetArbiter().GetStores() {
 		if !s.GetUnused() {
 			r.env.storeClouds = append(r.env.storeClouds, subject.Cloud(s.GetSite(), s.GetProvider()))
 		}
 	}
+
 	r.times = newTimings(millis(c.GetElectionTimeoutMs()), millis(a.GetLeaseMs()), rebootstrap,
 		millis(a.GetTtlCeilingMs()))
 	r.times.unevenSites = 2*max(len(r.namesAt(r.sites[0])), len(r.namesAt(r.sites[1]))) > len(r.members)
@@ -120,6 +124,7 @@ func (r *runner) addMembers(
 	slices.SortFunc(members, func(a, b *coorddv1.Member) int {
 		return cmp.Or(strings.Compare(a.GetSite(), b.GetSite()), strings.Compare(a.GetName(), b.GetName()))
 	})
+
 	r.env = Environment{staging: true, inMemory: true}
 	var errs []error
 	for _, m := range members {
@@ -136,6 +141,7 @@ func (r *runner) addMembers(
 		r.env.inMemory = r.env.inMemory && d.GetInMemory()
 		rebootstrap = max(rebootstrap, millis(d.GetRebootstrapAfterMs()))
 	}
+
 	r.sites = assignSites(r.members)
 	return rebootstrap, errors.Join(errs...)
 }

@@ -46,7 +46,10 @@ func (s *script) isolate(names ...string) {
 	if s.err == nil {
 		s.links.Isolate(names...)
 	}
-	s.changeFaults(names, func(m *member) { m.faults.isolated, m.faults.arbiter = true, subject.Cut })
+	s.changeFaults(names, func(m *member) {
+		m.faults.isolated = true
+		m.faults.arbiter = subject.Cut
+	})
 }
 
 // partition disconnects two groups of nodes and clients from each other. The long job and the probe

@@ -36,7 +36,8 @@ func (s *fencedStore) write(by, name string, t tokens.Token) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	w := write{at: s.clock.Now(), by: by, name: name, token: t, fence: s.fences[name]}
-	if w.accepted = t >= w.fence; w.accepted {
+	w.accepted = t >= w.fence
+	if w.accepted {
 		s.fences[name] = t
 	}
 	s.writes = append(s.writes, w)

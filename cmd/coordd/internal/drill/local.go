@@ -40,7 +40,9 @@ type localNode struct {
 // localMembers creates the members of a local cluster without starting them.
 func (r *runner) localMembers(arbiterID string) (all []*member) {
 	for i := range nodeCount {
-		name, site, clock := fmt.Sprintf("n%d", i+1), r.sites[2*i/nodeCount], faulty.NewClock(r.clock)
+		name := fmt.Sprintf("n%d", i+1)
+		site := r.sites[2*i/nodeCount]
+		clock := faulty.NewClock(r.clock)
 		store := subject.NewArbiter(arbiterID, r.stores, r.cfg.Log)
 		config := node.Config{
 			Name: name, Site: site, InMemory: true, Listen: "127.0.0.1:0",
@@ -72,6 +74,7 @@ func (r *runner) bootstrap(ctx context.Context) error {
 	if !r.cfg.Production {
 		settings.Shards.Count = shards
 	}
+
 	for _, s := range r.cfg.Stores {
 		s.Prefix = strings.TrimSuffix(r.cfg.name+"-"+s.Prefix, "-") // the stores may differ only in their prefixes
 		r.events.record(NoteEvent, "using %s, under the temporary prefix %s", s.Name, s.Prefix)
@@ -81,10 +84,12 @@ func (r *runner) bootstrap(ctx context.Context) error {
 		}
 		r.stores = append(r.stores, s)
 	}
+
 	info, err := setup.Init(ctx, r.stores, settings, replicated.Options{})
 	if err != nil {
 		return errs.Errorf(arbiter.ErrUnreachable, "%v", err)
 	}
+
 	r.members = r.localMembers(info.ID)
 	r.events.record(NoteEvent, "starting %d nodes: n1 and n2 at site %s, n3 and n4 at site %s",
 		nodeCount, r.sites[0], r.sites[1])

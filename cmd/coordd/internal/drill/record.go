@@ -9,7 +9,8 @@ import (
 
 // result builds the Result. Call it only after all clients and the sampler have stopped.
 func (r *runner) result(sc scenario, failure error) Result {
-	h, writes := r.history.History(), r.store.all()
+	h := r.history.History()
+	writes := r.store.all()
 	events, phases, faults := r.events.read()
 	grants := grantTimes(h)
 	res := Result{
@@ -23,6 +24,7 @@ func (r *runner) result(sc scenario, failure error) Result {
 	if failure != nil {
 		res.Failure = failure.Error()
 	}
+
 	for _, p := range phases {
 		res.Phases = append(res.Phases, Phase{
 			Name: p.name, FromMS: r.events.ms(p.from), ToMS: r.events.ms(p.to), Limit: p.limit,
@@ -64,10 +66,12 @@ func (r *runner) timeline(h history.History, writes []write, faults []fault, gra
 	for i, m := range r.members {
 		t.Nodes = append(t.Nodes, Lane{Name: m.name, Site: m.site, Spans: r.spans(r.sampler.lanes[i])})
 	}
+
 	t.Holders = r.holders(h, writes)
 	for _, f := range faults {
 		t.Faults = append(t.Faults, r.span(f.from, f.to, SpanFault, f.text))
 	}
+
 	for _, g := range gaps(grants, r.startedAt, r.endedAt) {
 		if g.length() >= minReportedGap {
 			t.Gaps = append(t.Gaps,

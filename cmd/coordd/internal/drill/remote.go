@@ -115,14 +115,17 @@ func (n *remoteNode) inject(ctx context.Context, f faults) error {
 		Isolate: f.isolated, Arbiter: drillv1.ArbiterFault(f.arbiter), DurationMs: uint32(faultTTL.Milliseconds()),
 		CutStore: f.store,
 	}
+
 	for _, name := range f.cut {
 		req.Cut = append(req.Cut, n.addrs[name])
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if f.none() && n.faults == nil {
 		return nil
 	}
+
 	n.faults = req
 	if f.none() {
 		n.faults = nil
@@ -172,6 +175,7 @@ func fromStatus(c *coorddv1.ClusterStatus) node.Status {
 	s := node.Status{
 		Node: c.GetNode(), State: c.GetState(), Serving: c.GetServing(), Leader: c.GetLeader(), Term: c.GetTerm(),
 	}
+
 	for _, m := range c.GetMembers() {
 		s.Members = append(s.Members, node.Member{Name: m.GetName(), Voter: m.GetVoter(), Reachable: m.GetReachable()})
 	}

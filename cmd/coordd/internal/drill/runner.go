@@ -79,6 +79,7 @@ func (r *runner) start(ctx context.Context, sc scenario) error {
 	if reason := r.env.SkipReason(sc.Name); reason != "" {
 		return errs.Errorf(leases.ErrInvalid, "this cluster does not support drill %s: %s", sc.Name, reason)
 	}
+
 	r.sampler = newSampler(r, r.members)
 	running, stop := context.WithCancel(ctx)
 	r.stop = stop
@@ -95,12 +96,14 @@ func (r *runner) startClients(ctx, running context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	acquireCtx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	r.longJob, err = holder.acquire(acquireCtx, r.leaseName("nightly"), client.WithTTL(r.times.ttl))
 	if err != nil {
 		return err
 	}
+
 	r.running.Go(func() { r.longJob.watch(running) })
 	for i := range workerCount {
 		w, err := r.newClient(fmt.Sprintf("w%d", i+1))
@@ -111,15 +114,18 @@ func (r *runner) startClients(ctx, running context.Context) error {
 		rng := r.cfg.newRand(uint64(i + 1))
 		r.running.Go(func() { w.work(running, rng) })
 	}
+
 	probeClient, err := r.newClient(probeName)
 	if err != nil {
 		return err
 	}
+
 	r.probe = &probe{drillClient: probeClient}
 	r.running.Go(func() { r.probe.run(running) })
 	if err := r.waitForGrant(ctx, startTimeout); err != nil {
 		return err
 	}
+
 	r.startedAt = r.clock.Now()
 	return nil
 }
@@ -204,20 +210,24 @@ func (r *runner) stopClients() {
 	for _, m := range r.members {
 		r.setRate(m.name, 1)
 	}
+
 	for _, c := range r.clients {
 		c.clock.Resume()
 	}
 	if r.stop != nil {
 		r.stop()
 	}
+
 	r.running.Wait()
 	if r.job != nil {
 		r.job.close()
 	}
+
 	var wg sync.WaitGroup
 	for _, c := range r.clients {
 		wg.Go(func() { _ = c.close(ctx) }) // unreleased leases expire
 	}
+
 	wg.Wait()
 	r.clients = nil
 }
@@ -229,10 +239,12 @@ func (r *runner) close() error {
 	if r.pinned && r.env.staging {
 		_ = r.handOver(context.Background(), node.ModeRaft) // a failure shows in coordd status
 	}
+
 	_ = r.forEach(r.names(), func(m *member) error {
 		m.close()
 		return nil
 	})
+
 	r.links.Close()
 	if r.job != nil && r.env.staging {
 		return r.job.removeErr

@@ -61,7 +61,8 @@ func newSampler(r *runner, members []*member) *sampler {
 
 // run polls until ctx ends.
 func (s *sampler) run(ctx context.Context) {
-	c, interval := s.runner.clock, localPollInterval
+	c := s.runner.clock
+	interval := localPollInterval
 	if s.runner.env.staging {
 		interval = remotePollInterval
 	}
@@ -110,6 +111,7 @@ func (s *sampler) record(v view) {
 		s.logStores(l)
 		s.lanes[i].add(l.before, l.kind(), l.text())
 	}
+
 	s.logChanges(v)
 	s.newest = v
 	close(s.updated)
@@ -212,7 +214,8 @@ type authorityCheck struct {
 // epoch is a violation, because epochs never decrease.
 func (c *authorityCheck) record(l sample) {
 	if c.served == nil {
-		c.served, c.reported = map[uint32]sample{}, map[string]bool{}
+		c.served = map[uint32]sample{}
+		c.reported = map[string]bool{}
 	}
 	if l.inFallback {
 		if _, ok := c.served[l.root.Epoch]; !ok {
@@ -222,6 +225,7 @@ func (c *authorityCheck) record(l sample) {
 	if !l.window {
 		return
 	}
+
 	for epoch, first := range c.served {
 		pair := fmt.Sprint(l.node, epoch)
 		if epoch <= l.root.Epoch || l.before.Before(first.after) || c.reported[pair] {

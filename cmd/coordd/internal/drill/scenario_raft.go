@@ -127,10 +127,13 @@ func (s *script) awaitAllStores() {
 // loseCloud cuts off whatever members and store a cloud has, and restores them.
 func (s *script) loseCloud(cloud string) {
 	lost := slices.DeleteFunc(s.names(), func(name string) bool { return s.member(name).cloud != cloud })
-	left, what, hasStore := len(s.members)-len(lost), lost, slices.Contains(s.env.storeClouds, cloud)
+	left := len(s.members) - len(lost)
+	what := lost
+	hasStore := slices.Contains(s.env.storeClouds, cloud)
 	if hasStore {
 		what = append(slices.Clone(lost), "its store")
 	}
+
 	s.phase(s.times.siteLoss(), cloud+" lost")
 	healed := s.fault("site %s cut off: %s", cloud, joinNames(what))
 	s.changeFaults(s.names(), func(m *member) { m.faults.store = cloud })
@@ -144,6 +147,7 @@ func (s *script) loseCloud(cloud string) {
 		}
 		return nil
 	})
+
 	s.await("a remaining node to report the lost store", func(v view) bool {
 		return slices.ContainsFunc(v, func(l sample) bool {
 			return !hasStore || len(l.failedStores) > 0 && !slices.Contains(lost, l.node)
@@ -152,6 +156,7 @@ func (s *script) loseCloud(cloud string) {
 	if left > 1 { // one node forms no Raft group
 		s.awaitMode(node.ModeRaft)
 	}
+
 	s.wait(settleTime)
 
 	s.phase(noInterruption, cloud+" restored")

@@ -35,6 +35,7 @@ func (s *script) startJob() error {
 	if err := cmp.Or(errA, errB); err != nil {
 		return err
 	}
+
 	ctx, stop := context.WithCancel(s.ctx)
 	var running sync.WaitGroup
 	s.job, j.close = j, sync.OnceFunc(func() {
@@ -50,6 +51,7 @@ func (s *script) startJob() error {
 		}
 		j.removeErr = fmt.Errorf("cannot remove job %s: %w", j.name, j.removeErr)
 	})
+
 	running.Go(func() { j.schedule(ctx, a) })
 	running.Go(func() { j.schedule(ctx, b) })
 	return nil
@@ -65,7 +67,8 @@ func (j *scheduledJob) schedule(ctx context.Context, c *drillClient) {
 	_, _, err := c.client.DueKey(ctx, j.name, jobSchedule, j.from) // records the schedule
 	for at, over := jobSchedule.Next(j.from), false; err == nil; at = jobSchedule.Next(at) {
 		c.runner.sleep(ctx, time.Until(at))
-		if j.locked(func() { over = !j.until.IsZero() && at.After(j.until) }); over {
+		j.locked(func() { over = !j.until.IsZero() && at.After(j.until) })
+		if over {
 			break
 		}
 		_, _, err = c.client.RunOnce(ctx, j.name, runs.ScheduledKey(at), func(ctx context.Context, _ runs.Run) error {
@@ -76,6 +79,7 @@ func (j *scheduledJob) schedule(ctx context.Context, c *drillClient) {
 			return nil
 		}, client.WithTTL(c.runner.times.ttl))
 	}
+
 	j.locked(func() { j.active, j.err = j.active-1, cmp.Or(j.err, err) })
 }
 

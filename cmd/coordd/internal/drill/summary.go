@@ -55,11 +55,13 @@ func Summarize(rounds []Result) Summary {
 	for _, r := range rounds {
 		longest = append(longest, r.WithoutGrantsMS)
 	}
+
 	s.WithoutGrants = spread(longest)
 	furthest := slices.MaxFunc(rounds, func(a, b Result) int { return cmp.Compare(len(a.Phases), len(b.Phases)) })
 	for i := range furthest.Phases {
 		s.Phases = append(s.Phases, summarizePhase(rounds, i))
 	}
+
 	for i := range rounds[0].Verdicts {
 		worst := slices.MaxFunc(rounds, func(a, b Result) int {
 			return cmp.Compare(severity(a.Verdicts[i].Outcome), severity(b.Verdicts[i].Outcome))

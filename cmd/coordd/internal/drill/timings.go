@@ -54,10 +54,13 @@ func (t timings) export() Timings {
 
 // String lists the timings and says whether they are the defaults.
 func (t Timings) String() string {
-	label, defaults := "Timings (not the defaults)", productionTimings.export()
-	if defaults.DomainTTLMS = t.DomainTTLMS; t == defaults { // it follows from the others
+	label := "Timings (not the defaults)"
+	defaults := productionTimings.export()
+	defaults.DomainTTLMS = t.DomainTTLMS
+	if t == defaults { // it follows from the others
 		label = "Timings (production defaults)"
 	}
+
 	d := func(ms int64) time.Duration { return time.Duration(ms) * time.Millisecond }
 	text := fmt.Sprintf("%s: election timeout %v, authority lease %v, TTL %v, TTL ceiling %v, rebootstrap after %v",
 		label, d(t.ElectionTimeoutMS), d(t.AuthorityLeaseMS), d(t.TTLMS), d(t.TTLCeilingMS), d(t.RebootstrapAfterMS))

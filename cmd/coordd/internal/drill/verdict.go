@@ -95,7 +95,8 @@ func (f *findings) verdicts(notGuaranteed map[Invariant]string) (all []Verdict) 
 		case len(evidence) > 0:
 			v.Outcome, v.Detail = Violated, countViolations(len(evidence))
 		case f.unknown[i.Invariant] != "":
-			v.Outcome, v.Detail = Inconclusive, f.unknown[i.Invariant]
+			v.Outcome = Inconclusive
+			v.Detail = f.unknown[i.Invariant]
 		}
 		v.Evidence = slices.Clone(evidence[:min(len(evidence), maxEvidence)])
 		all = append(all, v)
@@ -132,6 +133,7 @@ func (f *findings) checkHistory(h history.History) {
 			f.add(Exclusion, v.Error())
 		}
 	}
+
 	f.checkEpochs(h)
 	c := h.Counts()
 	f.summary[Exclusion] = fmt.Sprintf("%d leases held without overlap; %d requests are linearizable",
@@ -170,6 +172,7 @@ func (f *findings) checkEpochs(h history.History) {
 			sent[e.Attempt] = e.Invoke
 		}
 	}
+
 	for _, g := range firstGrants(h) {
 		i := slices.IndexFunc(h.Events, func(e *history.Event) bool {
 			return granted(e) && g.Return.Before(sent[e.Attempt]) && e.Token.Epoch() < g.Token.Epoch()
@@ -216,10 +219,13 @@ func (f *findings) checkWrites(writes []write, h history.History) {
 			first[e.Token] = e
 		}
 	}
+
 	type use struct {
 		by, name string
 	}
-	users, rejected := map[tokens.Token]use{}, 0
+
+	users := map[tokens.Token]use{}
+	rejected := 0
 	for _, w := range writes {
 		if u, ok := users[w.token]; ok && u != (use{w.by, w.name}) {
 			f.add(Tokens, fmt.Sprintf("token %v was used by %s for %q and by %s for %q",
@@ -230,13 +236,15 @@ func (f *findings) checkWrites(writes []write, h history.History) {
 			continue
 		}
 		rejected++
-		mine, greater := first[w.token], first[w.fence]
+		mine := first[w.token]
+		greater := first[w.fence]
 		if mine != nil && greater != nil && greater.Return.Before(mine.Invoke) {
 			f.add(f.orderInvariant(),
 				fmt.Sprintf("the store rejected %s's write to %q with token %v, although it was granted after %v",
 					w.by, w.name, w.token, w.fence))
 		}
 	}
+
 	f.summary[Tokens] = fmt.Sprintf("%d grants; %d writes accepted, %d rejected as stale",
 		len(first), len(writes)-rejected, rejected)
 }

@@ -35,6 +35,7 @@ func newSample(name string, before, after clock.Instant, s node.Status) sample {
 			}
 		}
 	}
+
 	for _, m := range s.Members {
 		if m.Voter {
 			l.voters++
@@ -84,7 +85,8 @@ func (v view) leader() (name string) {
 	var term uint64
 	for _, l := range v {
 		if l.window && l.Term >= term {
-			name, term = l.node, l.Term
+			name = l.node
+			term = l.Term
 		}
 	}
 	return name

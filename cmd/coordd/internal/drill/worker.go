@@ -69,10 +69,12 @@ func (p *probe) run(ctx context.Context) {
 
 // acquireOnce acquires and releases one name. The client retries until the cluster grants again.
 func (p *probe) acquireOnce(ctx context.Context, name string) {
-	r, sent := p.runner, p.runner.clock.Now()
+	r := p.runner
+	sent := p.runner.clock.Now()
 	late := clock.AfterFunc(r.clock, sent.Add(minReportedGap), func() {
 		r.events.record(GrantsEvent, "new grants stopped")
 	})
+
 	h, err := p.tryAcquire(ctx, r.leaseName(name), client.WithTTL(probeTTL))
 	late.Stop()
 	if err != nil {
@@ -81,6 +83,7 @@ func (p *probe) acquireOnce(ctx context.Context, name string) {
 	if took := r.clock.Now().Sub(sent); took >= minReportedGap {
 		r.events.record(GrantsEvent, "new grants resumed after %.1fs", took.Seconds())
 	}
+
 	p.granted.Store(int64(sent))
 	ctx, cancel := context.WithTimeout(ctx, probeTTL)
 	defer cancel()

@@ -83,6 +83,7 @@ members must run with coordd serve --enable-drills.`,
 		RunE:              o.run,
 		ValidArgsFunction: cobra.FixedCompletions(append(drillNames(), allDrills), cobra.ShellCompDirectiveNoFileComp),
 	}
+
 	o.register(cmd)
 	return cmd
 }
@@ -144,6 +145,7 @@ func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
 	if o.rounds < 1 || o.rounds > maxRounds {
 		return cli.Usagef("invalid --rounds %d: want 1 to %d", o.rounds, maxRounds)
 	}
+
 	page, err := o.openReport()
 	if err != nil {
 		return err
@@ -155,6 +157,7 @@ func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
 	if o.verbose {
 		log = slog.New(slog.NewTextHandler(cmd.ErrOrStderr(), nil))
 	}
+
 	config, err := o.config(ctx, cmd.Flags(), log)
 	if err != nil {
 		return err
@@ -167,6 +170,7 @@ func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
 	if !cmd.Flags().Changed("seed") {
 		o.seed = uint64(rand.Uint32())
 	}
+
 	head := report.Header{Release: version.Release, Started: time.Now(), Target: o.environment()}
 	done, failed := o.runRounds(ctx, config, names, cmd.ErrOrStderr())
 	if ctx.Err() != nil && cmd.Context().Err() == nil {
@@ -177,6 +181,7 @@ func (o *drillOptions) run(cmd *cobra.Command, args []string) error {
 	if len(done) == 0 {
 		head.Target = "but no drill finished"
 	}
+
 	view := DrillView{Drills: done, Skipped: skipped, eventsPrinted: cli.IsTerminal(cmd.ErrOrStderr())}
 	view.OK = failed == nil && !view.failed()
 	return o.finish(cmd.OutOrStdout(), page, head, view, failed)
@@ -192,6 +197,7 @@ func (o *drillOptions) config(ctx context.Context, fs *pflag.FlagSet, log *slog.
 		}
 		return c, err
 	}
+
 	// The command line overrides the environment, which has COORDD_ARBITER in a member's pod.
 	fromEnv := func(flag string) bool { return cli.FromEnvOrFile(fs.Lookup(flag)) }
 	if overridden := fromEnv("arbiter") && !fromEnv("cluster"); fs.Changed("arbiter") && !overridden {
@@ -202,6 +208,7 @@ func (o *drillOptions) config(ctx context.Context, fs *pflag.FlagSet, log *slog.
 			"--cluster and --default-timings are mutually exclusive: a staging cluster has its own timings",
 		)
 	}
+
 	tls, err := o.tls.Load()
 	c.Staging = &drill.Staging{Addrs: o.cluster, TLS: tls}
 	return c, err
@@ -216,6 +223,7 @@ func filterDrills(
 	if err != nil {
 		return nil, nil, err
 	}
+
 	for _, name := range names {
 		switch reason := setting.SkipReason(name); {
 		case reason == "":
@@ -295,6 +303,7 @@ func (o *drillOptions) finish(stdout io.Writer, page *os.File, head report.Heade
 			return cli.Exit(cli.ExitInternal, fmt.Errorf("--report %s: %w", o.report, err))
 		}
 	}
+
 	switch {
 	case failed != nil:
 		return failed

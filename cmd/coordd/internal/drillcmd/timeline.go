@@ -28,6 +28,7 @@ func writeTimeline(w io.Writer, r drill.Result) {
 	for _, l := range append(r.Timeline.Nodes, r.Timeline.Holders...) {
 		t.names = max(t.names, len(laneName(l)))
 	}
+
 	t.names = max(t.names, len("lease grants"))
 	t.line(w, "", t.scale())
 	t.spans(w, "faults", r.Timeline.Faults, kindSymbol)
@@ -36,6 +37,7 @@ func writeTimeline(w io.Writer, r drill.Result) {
 	for _, n := range r.Timeline.Nodes {
 		t.spans(w, laneName(n), n.Spans, kindSymbol)
 	}
+
 	for _, h := range r.Timeline.Holders {
 		// skips a domain
 		cells := t.fill(h.Spans, func(s drill.Span) byte { return s.Text[strings.IndexByte(s.Text, '/')+1] })

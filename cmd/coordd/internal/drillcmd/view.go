@@ -55,6 +55,7 @@ func (v DrillView) WriteText(w io.Writer) {
 		fmt.Fprintln(w)
 		v.writeOverview(w)
 	}
+
 	for _, l := range v.Skipped {
 		fmt.Fprintf(w, "\nskipped %s: %s\n", l.Name, l.Reason)
 	}
@@ -68,6 +69,7 @@ func (v DrillView) writeDrill(w io.Writer, s drill.Summary, key bool) {
 	if len(s.Rounds) > 1 {
 		fmt.Fprintf(w, ", the worst of %d rounds", len(s.Rounds))
 	}
+
 	fmt.Fprintf(w, "\n%s\n%v\n\n", s.Description, s.Timings)
 	if !v.eventsPrinted {
 		for _, e := range shown.Events {
@@ -75,10 +77,12 @@ func (v DrillView) writeDrill(w io.Writer, s drill.Summary, key bool) {
 		}
 		fmt.Fprintln(w)
 	}
+
 	writeTimeline(w, shown)
 	if key {
 		fmt.Fprintln(w, timelineLegend)
 	}
+
 	fmt.Fprintln(w)
 	writePhases(w, s)
 	fmt.Fprintln(w)

@@ -82,6 +82,7 @@ each step, copy every directory to its machines. Nothing needs a restart.`,
 			return o.out.Print(cmd.OutOrStdout(), v)
 		},
 	}
+
 	fs := cmd.Flags()
 	fs.BoolVar(&o.example, "example", false, "print an example file")
 	fs.StringVar((*string)(&o.dir), "output-dir", "", "`directory` to write (default: FILE without its extension)")
@@ -98,11 +99,13 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 	if err != nil {
 		return v, cli.Exit(cli.ExitUsage, err)
 	}
+
 	s, err := readSpec(ctx, file, ids)
 	defer storeurl.CloseAll(s.stores)
 	if err != nil {
 		return v, cli.Exit(cli.ExitUsage, err)
 	}
+
 	replaced, err := s.findHolders(o.replaceKeys)
 	if err = cmp.Or(err, o.dir.checkStep(o.rotateCA)); err != nil {
 		return v, err
@@ -119,6 +122,7 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 	} else {
 		change = checkStores(ctx, s, ids.ArbiterID, progress, v.warn)
 	}
+
 	ids.Stores = s.storeURLs(ids.Stores)
 	v.Advice = change.advice(s, ids.Stores, o.dir)
 	v.StoresDiffer = len(v.Advice) > 0
@@ -129,6 +133,7 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 	if err := o.dir.hideFromGit(); err != nil {
 		return v, err
 	}
+
 	revoked, err := o.dir.revokeKeys(ids, s.holders(), replaced)
 	if err != nil {
 		return v, err
@@ -143,6 +148,7 @@ func (o *options) run(ctx context.Context, file string, progress io.Writer) (v v
 	for _, holder := range revoked {
 		v.Advice = append(v.Advice, revocationAdvice(holder, s.holders()))
 	}
+
 	v.Advice = append(v.Advice, o.dir.rotationAdvice(o.rotateCA)...)
 	o.warnOfExpiry(&v)
 	o.warnOfUnlisted(&v, s)
@@ -196,6 +202,7 @@ func initStores(ctx context.Context, s spec, progress io.Writer, warn func(strin
 			}
 		}
 	}
+
 	fmt.Fprintln(progress, "Initializing the stores.")
 	return setup.Init(ctx, s.stores, s.settings, replicated.Options{})
 }
@@ -208,6 +215,7 @@ func survival(s spec) *coorddv1.Survival {
 			members = append(members, &coorddv1.Member{Name: m.name + "#2", Site: m.site, Reachable: true})
 		}
 	}
+
 	var stores []*coorddv1.ArbiterHealth
 	for _, r := range s.stores {
 		provider := r.Store.(storeurl.Store).Health().Provider
@@ -244,10 +252,12 @@ func (v view) WriteText(w io.Writer) {
 	if v.Ephemeral {
 		layout = "With two replicas of each member, this layout"
 	}
+
 	var condition string
 	if v.StoresDiffer {
 		condition = ", but only once you have changed the stores as described below"
 	}
+
 	fmt.Fprintf(w, "\n%s %s%s.\n", layout, health.DescribeSurvival(v.Survival), condition)
 	fmt.Fprintf(w, "Back up %s and keep it private: it has the CA's key and the cluster's IDs.\n\n", v.Dir)
 	cli.WriteTable(w, "COPY\tTO\tTHEN", slices.Concat(v.Members, v.Clients), func(d directory) []string {

@@ -73,6 +73,7 @@ func (d outputDir) load() (s state, _ error) {
 	if err := d.completeSwitch(); err != nil {
 		return s, err
 	}
+
 	text, err := os.ReadFile(d.path(stateFile))
 	if err = cmp.Or(err, yaml.Unmarshal(text, &s)); err == nil {
 		if _, bad := leases.ParseID(s.ClusterID); bad != nil || !replicated.ValidID(s.ArbiterID) {
@@ -96,6 +97,7 @@ func (d outputDir) create(info setup.Info, ephemeral bool) (state, error) {
 		ArbiterID: info.ID, ClusterID: info.Cluster.String(), Ephemeral: &ephemeral,
 		Lease: set.Lease, MinGracePeriod: set.MinGracePeriod, Shards: set.Shards.Count, ShardBytes: set.Shards.Bytes,
 	}
+
 	needsCA := !d.has(currentCA)
 	if needsCA && info.Claimed {
 		return s, cli.Usagef("cluster %s already uses these stores, and would not trust a new CA; "+
@@ -151,6 +153,7 @@ func (o *options) writeAll(s spec, ids state) (members, clients []directory, _ e
 	if err != nil {
 		return nil, nil, err
 	}
+
 	s.policy.Revoked = slices.Concat(s.policy.Revoked, revoked)
 
 	var addrs []string
@@ -164,6 +167,7 @@ func (o *options) writeAll(s spec, ids state) (members, clients []directory, _ e
 		}
 		members, addrs = append(members, dir), append(addrs, m.address)
 	}
+
 	for _, c := range s.clients {
 		c.config = map[string]any{"addr": addrs, "cluster-id": ids.ClusterID}
 		dir, err := o.write("client", c, map[string][]byte{})
@@ -184,17 +188,20 @@ func (o *options) write(role string, id identity, files map[string][]byte) (dire
 	if files["ca.pem"], err = o.dir.trustedCAs(); err != nil {
 		return directory{}, err
 	}
+
 	for name, source := range map[string]string{role + ".pem": cert.Cert, role + ".key": cert.Key} {
 		if files[name], err = os.ReadFile(source); err != nil {
 			return directory{}, err
 		}
 	}
+
 	maps.Copy(id.config, map[string]any{"ca": "ca.pem", "cert": role + ".pem", "key": role + ".key"})
 	files[configFile] = render(generated, id.config)
 	dir := directory{
 		Name: id.name, Path: o.dir.path(role+"s", id.name), Address: id.address, Expires: cert.Expires,
 		Changed: []string{},
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(files)) {
 		if changed, err := update(filepath.Join(dir.Path, name), files[name]); err != nil {
 			return dir, err
@@ -202,6 +209,7 @@ func (o *options) write(role string, id identity, files map[string][]byte) (dire
 			dir.Changed = append(dir.Changed, name)
 		}
 	}
+
 	dir.isNew = len(dir.Changed) == len(files)
 	return dir, nil
 }

@@ -66,6 +66,7 @@ func readSpec(ctx context.Context, name string, saved state) (spec, error) {
 	if err != nil {
 		return spec{}, err
 	}
+
 	p := parser{file: file, used: map[string]int{}, spec: spec{attached: map[string][]byte{}}}
 	var members, stores, clients []yaml.Node
 	var serve, extra yaml.Node
@@ -76,6 +77,7 @@ func readSpec(ctx context.Context, name string, saved state) (spec, error) {
 		"authority-lease": &s.Lease, "min-grace-period": &s.MinGracePeriod,
 		"shards": &s.Shards.Count, "shard-bytes": &s.Shards.Bytes,
 	})
+
 	invalid := flagset.Keys.Rename(cmp.Or(s.Validate(), saved.allows(*s)))
 	if e, ok := errors.AsType[*leases.InvalidError](invalid); ok {
 		p.check(keys[e.Field], e)
@@ -84,9 +86,11 @@ func readSpec(ctx context.Context, name string, saved state) (spec, error) {
 		p.check(cmp.Or(keys["ephemeral"], file.Root),
 			fmt.Errorf("ephemeral cannot change after the first run; set it to %t", *saved.Ephemeral))
 	}
+
 	for _, n := range members {
 		p.member(&n, &serve)
 	}
+
 	for i, n := range stores {
 		// Members list a fourth store while it replaces another.
 		if i > replicated.MaxStores || i == replicated.MaxStores && saved.ArbiterID == "" {
@@ -98,12 +102,14 @@ func readSpec(ctx context.Context, name string, saved state) (spec, error) {
 		p.decode(&extra, "",
 			fields{"issuers": &p.policy.Issuers, "rules": &p.policy.Rules, "revoked": &p.policy.Revoked})
 	}
+
 	for _, n := range clients {
 		p.client(&n)
 	}
 	if len(p.policy.Rules) == 0 {
 		p.check(file.Root, errors.New("clients is missing or empty"))
 	}
+
 	p.checkPolicy(&extra, p.policy)
 	for _, entry := range p.policy.Revoked {
 		_, name, _ := strings.Cut(entry, ":")
@@ -111,6 +117,7 @@ func readSpec(ctx context.Context, name string, saved state) (spec, error) {
 			p.check(&extra, fmt.Errorf("%s is both listed and revoked; remove it from members", name))
 		}
 	}
+
 	for _, issuer := range p.policy.Issuers {
 		if issuer["ca"] != "" {
 			issuer["ca"] = p.attach(&extra, issuer["ca"])
@@ -138,15 +145,19 @@ type fields map[string]any
 
 // decode reads a mapping, and returns the node of each value. Its errors quote no value, which may be secret.
 func (p *parser) decode(n *yaml.Node, required string, into fields) map[string]*yaml.Node {
-	found, allowed := map[string]*yaml.Node{}, strings.Join(slices.Sorted(maps.Keys(into)), ", ")
+	found := map[string]*yaml.Node{}
+	allowed := strings.Join(slices.Sorted(maps.Keys(into)), ", ")
 	for _, pair := range p.pairs(n) {
-		key, value := pair[0], pair[1]
-		if found[key.Value] = value; into[key.Value] == nil {
+		key := pair[0]
+		value := pair[1]
+		found[key.Value] = value
+		if into[key.Value] == nil {
 			p.check(key, fmt.Errorf("unknown key %q; want %s", key.Value, allowed))
 		} else if value.Decode(into[key.Value]) != nil {
 			p.check(key, fmt.Errorf("invalid %s: want %s", key.Value, describe(into[key.Value])))
 		}
 	}
+
 	for key := range strings.FieldsSeq(required) {
 		if v := found[key]; v == nil || v.Tag == "!!null" || v.Value == "" && len(v.Content) == 0 {
 			p.check(cmp.Or(v, n), fmt.Errorf("%s is missing or empty", key))
@@ -171,7 +182,8 @@ func describe(target any) string {
 
 // pairs returns the keys and values of a mapping, which may be absent.
 func (p *parser) pairs(n *yaml.Node) (pairs [][]*yaml.Node) {
-	if n = cmp.Or(n.Alias, n); n.Kind != yaml.MappingNode && n.ShortTag() != "!!null" {
+	n = cmp.Or(n.Alias, n)
+	if n.Kind != yaml.MappingNode && n.ShortTag() != "!!null" {
 		p.check(n, errors.New("want a mapping of the form key: value; see coordd init --example"))
 		return nil
 	}
@@ -196,6 +208,7 @@ func (p *parser) member(n, common *yaml.Node) {
 	if err != nil {
 		p.check(keys["address"], fmt.Errorf("invalid address %q: %w", m.address, err))
 	}
+
 	m.hosts = append(m.hosts, host)
 	p.check(n, pki.Validate(m.name, m.hosts...))
 	p.unique(n, "the name "+m.name)
@@ -206,11 +219,13 @@ func (p *parser) member(n, common *yaml.Node) {
 	if host == "localhost" || net.ParseIP(host).IsLoopback() {
 		m.config["listen"] = m.address
 	}
+
 	lines := map[string]*yaml.Node{"name": keys["name"], "site": keys["site"], "advertise": keys["address"]}
 	for _, pair := range slices.Concat(p.pairs(common), p.pairs(&own)) {
 		var value any
 		key := pair[0]
-		if p.check(key, pair[1].Decode(&value)); slices.Contains(reservedKeys, key.Value) {
+		p.check(key, pair[1].Decode(&value))
+		if slices.Contains(reservedKeys, key.Value) {
 			p.check(key, fmt.Errorf("coordd init decides %s; remove it from serve", key.Value))
 		}
 		if key.Value == "ephemeral" {
@@ -229,6 +244,7 @@ func (p *parser) member(n, common *yaml.Node) {
 	if m.config["http"] == nil {
 		p.unique(n, "the address "+net.JoinHostPort(host, fmt.Sprint(port+1)))
 	}
+
 	key, err := memberconfig.CheckKeys(m.config)
 	p.check(cmp.Or(lines[key], n), err)
 
@@ -238,6 +254,7 @@ func (p *parser) member(n, common *yaml.Node) {
 		delete(m.config, "advertise")
 		m.hosts = append(m.hosts, pki.EphemeralHost)
 	}
+
 	p.members = append(p.members, m)
 }
 
@@ -247,7 +264,8 @@ func (p *parser) store(ctx context.Context, n *yaml.Node) {
 	}
 	p.urls = append(p.urls, storeurl.ReplaceFiles(n.Value, func(path string) string { return p.attach(n, path) }))
 	r, err := cli.OpenReplica(ctx, storeurl.ReplaceFiles(n.Value, p.file.Resolve), nil)
-	if p.check(n, err); err == nil {
+	p.check(n, err)
+	if err == nil {
 		p.unique(n, r.Name)
 		p.stores = append(p.stores, r)
 	}
@@ -276,6 +294,7 @@ func (p *parser) client(n *yaml.Node) {
 		ttl     time.Duration
 		percent uint32
 	)
+
 	keys := p.decode(n, "name names",
 		fields{"name": &name, "names": &names, "verbs": &verbs, "max-ttl": &ttl, "max-percent": &percent})
 	p.check(n, pki.Validate(name))
@@ -284,6 +303,7 @@ func (p *parser) client(n *yaml.Node) {
 		"subjects": []string{"cert:" + name}, "names": names, "verbs": verbs,
 		"max-ttl": ttl.String(), "max-percent": percent,
 	}
+
 	maps.DeleteFunc(rule, func(key string, _ any) bool { return strings.HasPrefix(key, "max-") && keys[key] == nil })
 	p.checkPolicy(n, policy{Rules: []map[string]any{rule}})
 	p.clients, p.policy.Rules = append(p.clients, identity{name: name}), append(p.policy.Rules, rule)

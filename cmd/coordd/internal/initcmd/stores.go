@@ -84,6 +84,7 @@ func (c storeChange) advice(s spec, urls map[string]string, dir outputDir) []str
 		"The arbiter's stores differ from those in the file. Once every member runs with the new store, run:",
 		"  cd " + shellQuote(dir.path("members", s.members[0].name)),
 	}
+
 	command := func(verb, url string) {
 		lines = append(lines, fmt.Sprintf("  coordd arbiter %s %s --config %s", verb, url, configFile))
 	}
@@ -95,6 +96,7 @@ func (c storeChange) advice(s spec, urls map[string]string, dir outputDir) []str
 			command("remove", "OLD-URL")
 		}
 	}
+
 	for _, name := range c.add {
 		command("add", shellQuote(urls[name]))
 	}

@@ -30,6 +30,7 @@ func newPause() *cobra.Command {
 		length time.Duration
 		reason string
 	)
+
 	cmd := &cobra.Command{
 		Use:   "pause JOB",
 		Short: "Keep a job from starting at any site",
@@ -51,6 +52,7 @@ continues; coordd job cancel stops it. A second pause replaces the end and the r
 			})
 		},
 	}
+
 	cmd.Flags().DurationVar(&length, "for", 0, "resume the job after this long")
 	cmd.Flags().StringVar(&reason, "reason", "", "`text` to show with the pause")
 	return op.Register(withoutEnv(cmd))
@@ -113,6 +115,7 @@ func newRemove() *cobra.Command {
 		op   cli.ClientCall
 		site string
 	)
+
 	cmd := &cobra.Command{
 		Use:   "remove JOB",
 		Short: "Forget a retired job, or one of its sites",
@@ -139,6 +142,7 @@ to declare that a job is meant to run at only one.`,
 			})
 		},
 	}
+
 	cmd.Flags().StringVar(&site, "site", "", "only stop expecting a scheduler at the site with this `name`")
 	return op.Register(withoutEnv(cmd))
 }
@@ -266,7 +270,8 @@ func printChange(
 			return err
 		}
 		if view, err = change(ctx, c.Runs()); errors.Is(err, leases.ErrUnknownOutcome) {
-			unknown, err = errs.Advise(err, advice), nil
+			unknown = errs.Advise(err, advice)
+			err = nil
 		}
 		return err
 	})

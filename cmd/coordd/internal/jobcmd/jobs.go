@@ -23,6 +23,7 @@ func newList() *cobra.Command {
 		op    cli.ClientCall
 		check bool
 	)
+
 	cmd := &cobra.Command{
 		Use:   "list [PREFIX]",
 		Short: "List jobs",
@@ -55,6 +56,7 @@ denies them, follow the table. With PREFIX, only those of your own client do.`,
 			return nil
 		},
 	}
+
 	cmd.Flags().BoolVar(&check, "check", false, "exit 1 if a job needs attention, or none is listed")
 	return op.Register(withoutEnv(cmd))
 }
@@ -123,10 +125,12 @@ func (j jobView) WriteText(w io.Writer) {
 	if len(j.Triggers) > 3 {
 		queued += fmt.Sprintf(" and %d more", len(j.Triggers)-3)
 	}
+
 	next := join(j.Next, func(t time.Time) string { return j.format.time(t, "") })
 	cli.WriteFields(w, "job", j.Lease, "state", j.stateText(), "problems", strings.Join(j.Problems, "; "),
 		"schedule", j.Schedule, "next", next, "triggered", queued,
 		"last success", j.format.time(j.LastSuccess, "never"), "warning", strings.Join(j.Warnings, "; "))
+
 	writePause(w, j.Pause, j.format)
 	if len(j.Sites) > 0 {
 		fmt.Fprintln(w)
@@ -137,6 +141,7 @@ func (j jobView) WriteText(w io.Writer) {
 			}
 		})
 	}
+
 	fmt.Fprintln(w)
 	runsView{Runs: j.Recent, format: j.format}.WriteText(w)
 	if f := j.LastFailure; f.Run.Key != "" {
@@ -184,6 +189,7 @@ func (v jobsView) WriteText(w io.Writer) {
 		fmt.Fprintln(w, "no jobs found; start one with coordd cron, or coordd run with --schedule or --once")
 		return
 	}
+
 	cli.WriteTable(w, "JOB\tSTATE\tSCHEDULE\tSCHEDULERS\tLAST KEY\tOUTCOME\tLAST SUCCESS\tNEXT DUE", v.Jobs, v.row)
 	for _, j := range v.Jobs {
 		if problems := DescribeProblems(runs.JobList{Jobs: []runs.Job{j.Job}}); problems != "" {
@@ -225,6 +231,7 @@ func (v jobsView) row(j jobView) []string {
 	if j.Failing() && j.State != runs.StateOverdue && last.Outcome != runs.Started {
 		last = j.Failure()
 	}
+
 	sites := join(j.Sites, func(s runs.Site) string { return strings.TrimSpace(s.Name + " " + siteState(s)) })
 	return []string{
 		j.Lease, j.stateText(), cmp.Or(j.Schedule, "-"), cmp.Or(sites, "-"), j.format.key(last.Key),

@@ -21,6 +21,7 @@ func NewJob() *cobra.Command {
 	all := []*cobra.Command{
 		newList(), newShow(), newRuns(), newPause(), newResume(), newTrigger(), newCancel(), newClear(), newRemove(),
 	}
+
 	for _, cmd := range all {
 		cmd.ValidArgsFunction = cli.CompleteJob
 	}
@@ -42,6 +43,7 @@ func newRuns() *cobra.Command {
 		op    cli.ClientCall
 		limit int
 	)
+
 	cmd := &cobra.Command{
 		Use:   "runs JOB [KEY]",
 		Short: "List a job's runs",
@@ -61,6 +63,7 @@ A date as KEY selects the scheduled times of that day, in the job's time zone.`,
 			return op.Print(cmd.OutOrStdout(), view)
 		},
 	}
+
 	cmd.Flags().IntVar(&limit, "limit", runs.MaxRecent,
 		"maximum number of runs, or 0 for all; more than the default is slow")
 	return op.Register(cmd)
@@ -77,6 +80,7 @@ func selectRuns(ctx context.Context, conn *cli.ClientFlags, name, key string, li
 	if err != nil {
 		return view, err
 	}
+
 	zone, err := job.Location()
 	if err != nil {
 		return view, err
@@ -91,6 +95,7 @@ func selectRuns(ctx context.Context, conn *cli.ClientFlags, name, key string, li
 			return at.Before(first) || at.After(last)
 		})
 	}
+
 	view.format = timeFormat{zone}
 	return view, err
 }
@@ -99,7 +104,8 @@ func selectRuns(ctx context.Context, conn *cli.ClientFlags, name, key string, li
 func listRuns(ctx context.Context, conn *cli.ClientFlags, req runs.ListRequest, limit int) (runsView, error) {
 	view := runsView{Runs: []runs.Run{}}
 	for first := true; first || view.More && len(view.Runs) != limit; first = false {
-		if req.Limit = runs.MaxPage; limit > 0 {
+		req.Limit = runs.MaxPage
+		if limit > 0 {
 			req.Limit = min(req.Limit, limit-len(view.Runs))
 		}
 		err := conn.Call(ctx, func(ctx context.Context, c *transport.Conn) error {
@@ -108,7 +114,9 @@ func listRuns(ctx context.Context, conn *cli.ClientFlags, req runs.ListRequest, 
 				_, err = c.Runs().GetJob(ctx, req.Lease) // it fails for an unknown job
 			}
 			if err == nil {
-				view.Runs, view.More, req.After = append(view.Runs, page.Runs...), page.Next != "", page.Next
+				view.Runs = append(view.Runs, page.Runs...)
+				view.More = page.Next != ""
+				req.After = page.Next
 				view.Pause = page.Pause
 			}
 			return err
@@ -134,6 +142,7 @@ func (v runsView) WriteText(w io.Writer) {
 		fmt.Fprintln(w, "no runs are recorded")
 		return
 	}
+
 	cli.WriteTable(w, "KEY\tOUTCOME\tATTEMPT\tSTARTED\tTOOK\tTOKEN\tHOLDER", v.Runs, func(r runs.Run) []string {
 		took := "-"
 		if r.Attempt == 0 {

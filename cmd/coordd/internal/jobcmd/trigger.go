@@ -28,6 +28,7 @@ func newTrigger() *cobra.Command {
 		site         string
 		wait         bool
 	)
+
 	cmd := &cobra.Command{
 		Use:   "trigger JOB",
 		Short: "Run a job now, or run past scheduled times",
@@ -54,6 +55,7 @@ if the site loses its schedulers.`,
 			return trigger(cmd, &op, req, cmp.Or(at, from), cmp.Or(at, to), wait)
 		},
 	}
+
 	cmd.Flags().Var(&at, "time", "scheduled time to run")
 	cmd.Flags().Var(&from, "from", "start of a range of scheduled times")
 	cmd.Flags().Var(&to, "to", "end of that range, inclusive")
@@ -64,7 +66,8 @@ if the site loses its schedulers.`,
 
 func trigger(cmd *cobra.Command, op *cli.ClientCall, req runs.TriggerRequest, from, to timeArg, wait bool) error {
 	if from.isDate == to.isDate { // otherwise their order depends on the zone
-		req.From, req.To = from.at, to.at
+		req.From = from.at
+		req.To = to.at
 	}
 	if err := req.Validate(); err != nil {
 		return err
@@ -80,6 +83,7 @@ func trigger(cmd *cobra.Command, op *cli.ClientCall, req runs.TriggerRequest, fr
 			return err
 		}
 	}
+
 	req.From, _ = from.bounds(zone)
 	_, req.To = to.bounds(zone)
 
@@ -101,6 +105,7 @@ func trigger(cmd *cobra.Command, op *cli.ClientCall, req runs.TriggerRequest, fr
 	} else if err != nil {
 		return err
 	}
+
 	w := triggerWatcher{backend: conn.Runs(), job: req.Lease, timeout: op.Timeout, stderr: cmd.ErrOrStderr()}
 	w.format = timeFormat{zone}
 	view := triggerView{Job: req.Lease, Keys: w.lookUp(ctx, queued)}
@@ -126,9 +131,11 @@ type triggeredKey struct {
 
 func (k *triggeredKey) update(r runs.Run) {
 	if r.Trigger == k.ID || r.Outcome == runs.Evicted {
-		k.State, k.Run = string(r.Outcome), r
+		k.State = string(r.Outcome)
+		k.Run = r
 	} else if r.Outcome == runs.Completed {
-		k.State, k.Run = "already completed", r
+		k.State = "already completed"
+		k.Run = r
 	}
 }
 
@@ -217,10 +224,12 @@ func (w triggerWatcher) poll(ctx context.Context, k *triggeredKey) (string, erro
 	if err != nil {
 		return "", err
 	}
+
 	r, err := w.read(ctx, k.Key)
 	if err != nil {
 		return "", err
 	}
+
 	k.update(r)
 	queued := slices.ContainsFunc(job.Triggers, func(t runs.Trigger) bool { return t.ID == k.ID && t.Key == k.Key })
 	switch {
@@ -228,7 +237,8 @@ func (w triggerWatcher) poll(ctx context.Context, k *triggeredKey) (string, erro
 	case k.Done(r):
 		return "", nil
 	case !queued:
-		k.State, k.Run = string(runs.Canceled), runs.Run{}
+		k.State = string(runs.Canceled)
+		k.Run = runs.Run{}
 		return "", nil
 	case job.Pause.Reason != "" || job.NoScheduler():
 		return fmt.Sprintf("%v (%s)", k, job.State()), nil

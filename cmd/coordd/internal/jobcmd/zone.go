@@ -71,6 +71,7 @@ func resolveKey(ctx context.Context, b runs.Backend, name, arg string) (string, 
 	if err != nil {
 		return "", err
 	}
+
 	first, last := when.bounds(schedule.Location())
 	at := schedule.Next(first.Add(-time.Second))
 	if !at.Equal(schedule.Latest(last)) {

@@ -42,6 +42,7 @@ func newLeaseAcquire() *cobra.Command {
 		label      string
 		attributes string
 	)
+
 	cmd := &cobra.Command{
 		Use:   "acquire NAME",
 		Short: "Acquire a lease",
@@ -75,6 +76,7 @@ holds it, the exit code is 75.`,
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
+
 	fs := cmd.Flags()
 	fs.DurationVar(&ttl, "ttl", client.DefaultTTL, "lease lifetime without a renewal, from 1s to 5m")
 	fs.Var(&wait, "wait", "how long to wait for the holder, or for an outage to end")
@@ -132,7 +134,9 @@ func (a *acquirer) validate() error {
 }
 
 func (a *acquirer) newAttempt() {
-	a.request.Attempt, a.sent, a.maybeGranted = cmp.Or(a.attempt, leases.NewID()), 0, false
+	a.request.Attempt = cmp.Or(a.attempt, leases.NewID())
+	a.sent = 0
+	a.maybeGranted = false
 }
 
 // run acquires the lease and prints it. If either step fails, it withdraws the attempt.
@@ -150,6 +154,7 @@ func (a *acquirer) run(ctx context.Context, print func(AcquiredView) error) erro
 	if err == nil {
 		return nil
 	}
+
 	sig, signal := errors.AsType[*cli.SignalError](err)
 	if signal {
 		err = cli.Exit(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired",
@@ -180,11 +185,15 @@ func (a *acquirer) acquire(ctx context.Context) (grant leases.Grant, err error) 
 	if a.wait == 0 {
 		ctx = search
 	}
-	limit, flag, end := a.timeout, "--timeout", clock.System().Now()
+
+	limit := a.timeout
+	flag := "--timeout"
+	end := clock.System().Now()
 	if a.wait > 0 {
 		limit, flag, end = a.wait, "--wait", end.Add(a.wait)
 		limit = max(limit, limit+responseMargin) // Forever would overflow
 	}
+
 	refusals := 0
 	err = cli.Retry(ctx, limit, flag, func(ctx context.Context) error {
 		s, err := a.connect(ctx)
@@ -224,7 +233,8 @@ func (a *acquirer) connect(ctx context.Context) (s leases.Session, err error) {
 		err = cli.CheckAddrs(ctx, a.backend)
 	}
 	if err == nil && !a.checkedTTL {
-		if a.checkedTTL = true; !a.ttlSet {
+		a.checkedTTL = true
+		if !a.ttlSet {
 			a.request.TTL = a.stream.Info().DefaultTTL(leases.DomainOf(a.request.Name))
 		}
 		if warning := cli.TTLWarning(a.stream.Info(), a.request.TTL, 0); warning != "" {
@@ -246,7 +256,8 @@ func (a *acquirer) disconnect() {
 func (a *acquirer) send(ctx context.Context, s leases.Session, end clock.Instant) (leases.Grant, error) {
 	a.sent = cmp.Or(a.sent, clock.System().Now())
 	for resent := false; ; resent = true {
-		req, positions := a.request, a.positions.Load()
+		req := a.request
+		positions := a.positions.Load()
 		if left := end.Sub(clock.System().Now()); a.wait == leases.Forever {
 			req.Wait = leases.Forever
 		} else if left > 0 {
@@ -271,11 +282,13 @@ func (a *acquirer) send(ctx context.Context, s leases.Session, end clock.Instant
 // confirm ensures that at least half of the TTL remains, and renews the lease if that is in doubt.
 // The TTL counts from the attempt's first request, whose time is unknown with --attempt.
 func (a *acquirer) confirm(ctx context.Context, s leases.Session, grant leases.Grant) error {
-	valid, now := leases.SubDrift(a.request.TTL), clock.System().Now()
+	valid := leases.SubDrift(a.request.TTL)
+	now := clock.System().Now()
 	a.deadline = a.sent.Add(valid)
 	if !grant.Waited && a.attempt.IsZero() && a.deadline.Sub(now) >= valid/2 {
 		return nil
 	}
+
 	ctx, cancel := cli.WithRequestTimeout(ctx)
 	defer cancel()
 	err := renew(ctx, s, leases.Ref{Name: a.request.Name, Token: grant.Token})
@@ -315,6 +328,7 @@ func (a *acquirer) withdraw(ctx context.Context) error {
 			"the attempt may have been granted: repeat it with the same --session and --attempt, or let it expire",
 		)
 	}
+
 	err := cli.Retry(context.WithoutCancel(ctx), undoTimeout, "", func(ctx context.Context) error {
 		s, err := a.connect(ctx)
 		if err != nil {

@@ -20,6 +20,7 @@ func newLeaseBreak() *cobra.Command {
 		now   bool
 		yes   bool
 	)
+
 	cmd := &cobra.Command{
 		Use:   "break NAME --token TOKEN",
 		Short: "Revoke a lease",
@@ -55,7 +56,8 @@ to the TTL, and only fencing protects your data.`,
 				return err
 			})
 			if endReason(err) == leases.ReasonBroken { // by an earlier request
-				view.Ended, err = true, nil
+				view.Ended = true
+				err = nil
 			}
 			if err != nil {
 				return err
@@ -64,6 +66,7 @@ to the TTL, and only fencing protects your data.`,
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
+
 	cmd.Flags().Var(&token, "token", "the lease's fencing token (required)")
 	cmd.Flags().BoolVar(&now, "now", false, "free the name immediately, even if the holder is still working")
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation for --now")

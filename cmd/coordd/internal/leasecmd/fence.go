@@ -61,6 +61,7 @@ func checkToken(cmd *cobra.Command, op *cli.ClientCall, name string, token token
 	if err != nil {
 		return err
 	}
+
 	switch check.TokenState {
 	case leases.TokenHeld:
 		return nil

@@ -47,6 +47,7 @@ func newLeaseList() *cobra.Command {
 		limit int
 		after string
 	)
+
 	cmd := &cobra.Command{
 		Use:   "list [PREFIX]",
 		Short: "List held leases",
@@ -87,6 +88,7 @@ unavailable, they are skipped with a warning. A domain as PREFIX lists only its 
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
+
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of leases (default: all)")
 	cmd.Flags().StringVar(&after, "after", "", "start after this `name`")
 	return op.Register(cmd)
@@ -202,10 +204,12 @@ func (v PageView) WriteText(w io.Writer) {
 			return []string{l.Name, l.Token.String(), l.Owner.String(), l.expiry()}
 		})
 	}
+
 	fmt.Fprintln(w)
 	if v.Next != "" {
 		fmt.Fprintf(w, "Next page: --after %s\n", cli.ShellQuote(v.Next))
 	}
+
 	fmt.Fprintf(w, "Follow changes with %s --from %s\n", watchCommand(v.prefix), v.At)
 	i := slices.IndexFunc(v.Leases, func(l listedView) bool { return leases.IsDomain(sortGroup(l.Name)) })
 	if i >= 0 && leases.DomainOf(v.prefix) == "" {

@@ -87,6 +87,7 @@ func newLeaseRenew() *cobra.Command {
 		label      string
 		attributes string
 	)
+
 	cmd := &cobra.Command{
 		Use:   "renew NAME",
 		Short: "Renew a lease",
@@ -133,6 +134,7 @@ elapsed since your last successful renewal began.`,
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
+
 	cmd.Flags().DurationVar(&reclaim, "reclaim", 0, "after a takeover, reclaim the lease with this original TTL")
 	cmd.Flags().Var(&proof, "proof", "`proof` from lease acquire, for --reclaim")
 	cmd.Flags().StringVar(&label, "label", defaultLabel, "original label `text`, for --reclaim")
@@ -167,10 +169,12 @@ func (r *renewal) call(ctx context.Context, s leases.Session) error {
 		r.grace = grace
 		return nil
 	}
+
 	each, err := s.Reclaim(ctx, grace.Epoch, []leases.ReclaimRequest{*r.reclaim})
 	if err != nil {
 		return err
 	}
+
 	r.reclaimed = each[0] == nil
 	return each[0]
 }
@@ -234,6 +238,7 @@ func newLeaseTransfer() *cobra.Command {
 		h  holderFlags
 		to cli.IDFlag
 	)
+
 	cmd := &cobra.Command{
 		Use:   "transfer NAME --to ID",
 		Short: "Transfer a lease to a waiter",
@@ -257,7 +262,8 @@ is not possible, it releases the lease. Either way, you no longer hold it.`,
 				return err
 			})
 			if reason := endReason(err); reason == leases.ReasonTransferred || reason == leases.ReasonReleased {
-				view.Transferred, err = reason == leases.ReasonTransferred, nil
+				view.Transferred = reason == leases.ReasonTransferred
+				err = nil
 			}
 			if err != nil {
 				return err
@@ -266,6 +272,7 @@ is not possible, it releases the lease. Either way, you no longer hold it.`,
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
+
 	cmd.Flags().Var(&to, "to", "the successor's ID, from lease queue (required)")
 	return h.register(cmd)
 }

@@ -36,7 +36,10 @@ type endView struct {
 func viewState(s leases.State) LeaseView {
 	view := LeaseView{Name: s.Name, Held: s.Held, Waiters: uint32(s.Waiters)}
 	if s.Held {
-		view.Token, view.Owner, view.Attributes, view.Broken = s.Token, &s.Owner, s.Attributes, s.Broken
+		view.Token = s.Token
+		view.Owner = &s.Owner
+		view.Attributes = s.Attributes
+		view.Broken = s.Broken
 		view.TTLMS, view.MaxRemainingMS = uint32(s.TTL/time.Millisecond), new(uint32(s.MaxRemaining/time.Millisecond))
 		view.AcquiredAt = cli.OptionalTime(s.AcquiredAt)
 	}
@@ -57,10 +60,12 @@ func (v LeaseView) WriteText(w io.Writer) {
 	} else {
 		pairs = append(pairs, "held by", "nobody")
 	}
+
 	pairs = append(pairs, "waiting", strconv.FormatUint(uint64(v.Waiters), 10))
 	if v.Last != nil {
 		pairs = append(pairs, "previous", fmt.Sprintf("token %v, %s", v.Last.Token, v.Last.Reason))
 	}
+
 	cli.WriteFields(w, pairs...)
 }
 

@@ -22,6 +22,7 @@ func newLeaseWatch() *cobra.Command {
 		from   cli.PositionFlag
 		listed bool
 	)
+
 	cmd := &cobra.Command{
 		Use:   "watch [PREFIX]",
 		Short: "Stream lease changes",
@@ -53,6 +54,7 @@ Names in a domain need their own watch, with a PREFIX such as @jobs or @jobs/4.`
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
+
 	cmd.Flags().BoolVar(&listed, "list", false, "first print the held leases")
 	cmd.Flags().Var(&from, "from", "position to start from (default: now)")
 	return op.Register(cmd)
@@ -75,6 +77,7 @@ func (w *watcher) run(ctx context.Context, c *client.Client, listed bool) error 
 			return err
 		}
 	}
+
 	ctx, search, end := cli.WithIdleTimeout(ctx, w.timeout)
 	defer end()
 	for batch, err := range c.Watch(ctx, w.prefix, client.From(w.at)) {
@@ -98,6 +101,7 @@ func (w *watcher) list(ctx context.Context, c *client.Client) error {
 	if err := l.list(ctx, w.prefix, w.timeout); err != nil {
 		return err
 	}
+
 	w.at = l.page.At
 	for _, s := range l.page.Leases {
 		err := w.print(ChangeView{
@@ -120,6 +124,7 @@ func (w *watcher) printBatch(b leases.Batch) error {
 		}
 		w.at = b.At
 	}
+
 	for i, c := range b.Changes {
 		at := w.at // the epoch of positions within a batch is unknown
 		if i == len(b.Changes)-1 {
@@ -129,6 +134,7 @@ func (w *watcher) printBatch(b leases.Batch) error {
 			return err
 		}
 	}
+
 	w.at = b.At
 	return nil
 }

@@ -85,10 +85,12 @@ func (an *analyzer) Add(item Item) {
 	key := item[an.names.Key].Text
 	if key == an.names.Generator && key != "" {
 		if n, err := token(item[an.names.Counter]); err == nil { // Generator reports a malformed counter
-			an.scanCounter, an.sawCounter = n, true
+			an.scanCounter = n
+			an.sawCounter = true
 		}
 		return
 	}
+
 	an.found.Locks++
 	if n, ok := an.token(key, item, an.names.Token,
 		"set --token-attribute to the attribute that holds the fencing token"); ok {
@@ -103,20 +105,23 @@ func (an *analyzer) token(key string, item Item, attribute, missing string) (uin
 		an.addError(&itemError{key, attribute, v, missing})
 		return 0, false
 	}
+
 	n, err := token(v)
 	if err != nil {
 		an.addError(&itemError{key, attribute, v, err.Error()})
 		return 0, false
 	}
 	if n > an.found.MaxToken || an.found.MaxTokenKey == "" {
-		an.found.MaxToken, an.found.MaxTokenKey = n, key
+		an.found.MaxToken = n
+		an.found.MaxTokenKey = key
 	}
 	return n, true
 }
 
 func (an *analyzer) addLock(l Lock, item Item) {
 	if err := leases.ValidateAcquirable(l.Key); err != nil {
-		if an.found.Invalid++; an.found.Invalid <= MaxListed {
+		an.found.Invalid++
+		if an.found.Invalid <= MaxListed {
 			an.found.InvalidKeys = append(an.found.InvalidKeys, InvalidKey{l.Key, err})
 		}
 	}
@@ -134,7 +139,9 @@ func (an *analyzer) addLock(l Lock, item Item) {
 			return
 		}
 	}
-	if an.found.Live++; an.found.Live <= MaxListed {
+
+	an.found.Live++
+	if an.found.Live <= MaxListed {
 		an.found.LiveList = append(an.found.LiveList, l)
 	}
 }
@@ -152,11 +159,13 @@ func (an *analyzer) Generator(item Item) {
 		})
 		return
 	}
+
 	n, ok := an.token(an.names.Generator, item, an.names.Counter,
 		"set --counter-attribute to the attribute that holds the token counter")
 	if !ok {
 		return
 	}
+
 	an.found.Counter = n
 	if an.sawCounter && n > an.scanCounter {
 		an.found.IssuedDuringScan = n - an.scanCounter
@@ -182,6 +191,7 @@ func (an *analyzer) Findings() (Findings, error) {
 	case len(an.errs) == 0:
 		return an.found, nil
 	}
+
 	errs := an.errs
 	if an.omitted > 0 {
 		errs = append(slices.Clip(errs), fmt.Errorf("and %d more", an.omitted))

@@ -75,6 +75,7 @@ func expiry(v Value) (at time.Time, unit Unit, err error) {
 			"must be a number (type N) of seconds, milliseconds, microseconds or nanoseconds since 1970",
 		)
 	}
+
 	per := new(big.Rat)
 	for _, u := range []struct {
 		unit  Unit

@@ -42,6 +42,7 @@ func Open(ctx context.Context, c Config) (*Table, error) {
 			return nil, fmt.Errorf("invalid endpoint %q: want a URL such as http://127.0.0.1:8000", c.Endpoint)
 		}
 	}
+
 	loaded, err := config.LoadDefaultConfig(ctx, config.WithRegion(c.Region),
 		config.WithSharedConfigProfile(c.Profile), config.WithLogger(logging.Nop{}))
 	if err != nil {
@@ -50,10 +51,12 @@ func Open(ctx context.Context, c Config) (*Table, error) {
 	if loaded.Region == "" {
 		return nil, errors.New("no AWS region: specify one, set AWS_REGION or add a region to the profile")
 	}
+
 	network, ok := loaded.HTTPClient.(*awshttp.BuildableClient) // has the environment's proxy and certificates
 	if !ok {
 		network = awshttp.NewBuildableClient()
 	}
+
 	transport := network.GetTransport()
 	client := sdk.NewFromConfig(loaded, func(o *sdk.Options) {
 		o.HTTPClient = &http.Client{Transport: transport}
@@ -74,6 +77,7 @@ func (t *Table) Read(ctx context.Context, names Names, now time.Time) (Findings,
 	if err := t.checkKey(ctx, names); err != nil {
 		return Findings{}, err
 	}
+
 	an := newAnalyzer(names, now)
 	var after map[string]types.AttributeValue
 	for first := true; first || after != nil; first = false {
@@ -105,6 +109,7 @@ func (t *Table) checkKey(ctx context.Context, names Names) error {
 	if err != nil {
 		return err
 	}
+
 	keys := d.Table.KeySchema
 	hash := aws.ToString(keys[0].AttributeName)
 	switch {
@@ -115,6 +120,7 @@ func (t *Table) checkKey(ctx context.Context, names Names) error {
 		return fmt.Errorf("%w: the key of %s is %s, not %s; set --key-attribute",
 			ErrNotImportable, t.name, hash, names.Key)
 	}
+
 	for _, a := range d.Table.AttributeDefinitions {
 		if aws.ToString(a.AttributeName) == hash && a.AttributeType != types.ScalarAttributeTypeS {
 			return fmt.Errorf("%w: in %s, key %s has type %s, want S (string)",

@@ -26,11 +26,13 @@ func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, err
 		lease *client.Lease
 		err   error
 	}
+
 	responses := make(chan outcome, 1)
 	go func() {
 		lease, err := j.requestLease(ctx, c)
 		responses <- outcome{lease, err}
 	}()
+
 	probe := time.NewTicker(cli.ProbeInterval)
 	defer probe.Stop()
 	for failures := 0; ; {
@@ -117,6 +119,7 @@ func (j *job) connect(ctx context.Context, c *client.Client) error {
 	if j.connected {
 		return nil
 	}
+
 	info, err := c.Info(ctx)
 	for n := 0; errors.Is(err, leases.ErrExhausted) && time.Now().Before(j.waitEnd); n++ {
 		if !cli.Sleep(ctx, retry.Refused(n, time.Until(j.waitEnd))) {
@@ -136,6 +139,7 @@ func (j *job) connectEarly(ctx context.Context, c *client.Client, timeout time.D
 	if j.connected {
 		return nil
 	}
+
 	sig, err := j.interruptible(ctx, func(ctx context.Context) error {
 		limited, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
@@ -145,6 +149,7 @@ func (j *job) connectEarly(ctx context.Context, c *client.Client, timeout time.D
 		}
 		return j.checkCluster(ctx, info)
 	})
+
 	switch {
 	case sig != 0:
 		return j.interruptedBeforeStart(sig)
@@ -159,6 +164,7 @@ func (j *job) checkCluster(ctx context.Context, info leases.Info) error {
 	if err := cli.CheckAddrs(ctx, j.backend); err != nil {
 		return err
 	}
+
 	j.connected, j.connEnv = true, append(j.connEnv, transport.JobClusterEnv(info.Cluster, j.conn.Addrs))
 	if leases.DomainOf(j.name) != "" { // its delegate renews it during takeovers and elections
 		return nil

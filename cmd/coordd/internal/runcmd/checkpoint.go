@@ -90,10 +90,12 @@ func (j *job) restore(c *client.Client, lease *client.Lease) (s *saver, err erro
 	if j.dir.path == "" {
 		return nil, nil
 	}
+
 	sig, err := j.interruptible(lease.Context(), func(ctx context.Context) (err error) {
 		s, err = j.openSaver(ctx, c, lease)
 		return err
 	})
+
 	switch {
 	case sig != 0:
 		s.close()
@@ -122,6 +124,7 @@ func (j *job) openSaver(ctx context.Context, c *client.Client, lease *client.Lea
 	if err != nil {
 		return nil, err
 	}
+
 	dir.OnProgress(j.disk.progress)
 	s := &saver{job: j, dir: dir, clock: clock.System()}
 	if err = s.lock(ctx); err == nil {

@@ -57,10 +57,12 @@ func copyTo(dir string) (CopiedView, error) {
 	case !info.IsDir():
 		return CopiedView{}, cli.Usagef("%s is not a directory", dir)
 	}
+
 	self, err := os.Executable()
 	if err != nil {
 		return CopiedView{}, fmt.Errorf("cannot locate the coordd binary: %w", err)
 	}
+
 	view := CopiedView{Path: filepath.Join(dir, "coordd"), Release: version.Release}
 	if view.Bytes, err = copyProgram(self, view.Path); err != nil {
 		return CopiedView{}, fmt.Errorf("copy coordd: %w", err)

@@ -62,10 +62,12 @@ func (f *cronFile) load(stderr io.Writer) (all []*cronJob, _ error) {
 	if err != nil {
 		return nil, err
 	}
+
 	daily, err := f.newScheduler(crontab.Job{Name: "any", Schedule: "@daily"})
 	if err != nil { // the command line is at fault
 		return nil, err
 	}
+
 	warnings, problems := crontab.Parse(f.path, string(text), func(entry crontab.Job) error {
 		s, err := f.newScheduler(entry)
 		if err != nil {
@@ -77,15 +79,18 @@ func (f *cronFile) load(stderr io.Writer) (all []*cronJob, _ error) {
 		all = append(all, s)
 		return nil
 	})
+
 	for _, warning := range warnings {
 		fmt.Fprintln(stderr, "coordd:", warning)
 	}
+
 	for _, problem := range problems {
 		fmt.Fprintln(stderr, "coordd:", errs.OneLine(problem))
 	}
 	if len(problems) > 0 {
 		return nil, cli.Usagef("%s is not valid", f.path)
 	}
+
 	otherZone := daily.schedule.ZoneWarning(time.Now(), true) != ""
 	if slices.ContainsFunc(all, func(s *cronJob) bool {
 		return lookupEnv(s.entry.Env, "CRON_TZ") == "" && (otherZone || lookupEnv(s.entry.Env, "TZ") != "")
@@ -109,6 +114,7 @@ func (f *cronFile) newScheduler(entry crontab.Job) (*cronJob, error) {
 	} else if fs.NArg() > 0 {
 		return nil, fmt.Errorf("unexpected %q after the name; quote a value that has spaces", fs.Arg(0))
 	}
+
 	new(cli.ClientFlags).Register(process.Flags())
 	fs.Visit(func(flag *pflag.Flag) {
 		if flag.Name == "site" || process.Flag(flag.Name) != nil {
@@ -121,10 +127,12 @@ func (f *cronFile) newScheduler(entry crontab.Job) (*cronJob, error) {
 	if dir := &o.run.dir.path; *dir != "" && !filepath.IsAbs(*dir) {
 		*dir = filepath.Join(entry.Dir, *dir)
 	}
+
 	// The checkpoint flags may be defaults, although only some jobs have a directory.
 	changed := func(flag string) bool {
 		return fs.Changed(flag) || f.flags.Changed(flag) && !slices.Contains(checkpointDirFlags, flag)
 	}
+
 	s, err := o.newScheduler(entry.Name, entry.Schedule, []string{entry.Shell, "-c", entry.Command}, changed)
 	if err == nil {
 		s.entry = entry
@@ -160,6 +168,7 @@ func (f *cronFile) check(cmd *cobra.Command) error {
 	if err != nil {
 		return err
 	}
+
 	view := checkView{Jobs: []checkedJob{}}
 	for _, s := range all {
 		j := checkedJob{s.name, s.entry.Schedule, nil, s.entry.Command, s.entry.Input, s.schedule.Warning()}

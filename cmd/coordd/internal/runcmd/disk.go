@@ -44,22 +44,26 @@ func (d *diskCalls) do(extra time.Duration, op func() error) error {
 	if err := d.check(); err != nil {
 		return err
 	}
+
 	var err error
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		err = op()
 	}()
+
 	for idle := time.Duration(0); idle < diskTimeout+extra; { // in seconds, so that a suspension counts as one
 		select {
 		case <-done:
 			return err
 		case <-time.After(time.Second):
 		}
-		if idle += time.Second; d.progressed.Swap(false) {
+		idle += time.Second
+		if d.progressed.Swap(false) {
 			idle = 0
 		}
 	}
+
 	d.hung = done
 	return errDiskHung
 }

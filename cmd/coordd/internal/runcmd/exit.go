@@ -30,12 +30,14 @@ func (j *job) acquireError(err error) error {
 
 // startError returns the exit error for a command that could not start.
 func (j *job) startError(err error) error {
-	code, hint := cli.ExitInternal, ""
+	code := cli.ExitInternal
+	hint := ""
 	switch execution, _ := errors.AsType[*exec.Error](err); {
 	case errors.Is(err, supervisor.ErrTooLate):
 		code = cli.ExitLost
 	case execution != nil && errors.Is(err, unix.ENOENT): // lookPath found the file itself
-		code, hint = cli.ExitNotFound, "; check the interpreter in its #! line, or its dynamic loader"
+		code = cli.ExitNotFound
+		hint = "; check the interpreter in its #! line, or its dynamic loader"
 	case execution != nil:
 		code = cli.ExitNotExecutable
 		if errors.Is(err, unix.ENOEXEC) {

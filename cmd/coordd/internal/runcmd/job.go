@@ -93,7 +93,9 @@ type processTree interface {
 // startTree starts a command with the variables, directory and log of the job's crontab, if it has one. The output
 // also goes to keep, unless that is nil. It is safe for concurrent use.
 func (j *job) startTree(c supervisor.Command, keep *tail) (processTree, error) {
-	c.Env, c.Dir, c.Detach = slices.Concat(c.Env, j.entry.Env), j.entry.Dir, c.Detach || j.log != nil
+	c.Env = slices.Concat(c.Env, j.entry.Env)
+	c.Dir = j.entry.Dir
+	c.Detach = c.Detach || j.log != nil
 	c.Warnf = func(format string, args ...any) { j.warnf("run %s: %s", j.name, fmt.Sprintf(format, args...)) }
 	switch {
 	case j.spawn != nil:
@@ -152,6 +154,7 @@ func (j *job) run(ctx context.Context, loop func(context.Context, *client.Client
 			j.warnf("%s", warning)
 		}
 	}
+
 	j.signals, j.copies = catchSignals(), new(sync.WaitGroup)
 	defer j.copies.Wait() // a slow reader gets all output, unless a signal ends this process
 	defer signal.Stop(j.signals)
@@ -208,6 +211,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 	if err := j.disk.check(); err != nil { // leave the lease to the other schedulers
 		return term{err: fmt.Errorf("run %s: restore %s: %w", j.name, j.dir.path, err), failed: true}
 	}
+
 	lease, err := j.acquire(ctx, c)
 	defer j.release(ctx, lease)
 	if errors.Is(err, leases.ErrHeld) {
@@ -217,10 +221,12 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		retry := j.accepted.Load() && errors.Is(err, leases.ErrInvalid)
 		return term{err: j.acquireError(err), last: !retry, failed: retry}
 	}
+
 	j.accepted.Store(true)
 	if j.expired != nil && j.expired() {
 		return term{outcome: held, last: true}
 	}
+
 	j.holding = true
 	defer func() { j.holding = false }()
 	if j.elect {
@@ -231,10 +237,12 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 	} else if isCompleted {
 		return term{outcome: skipped, err: j.skipError()}
 	}
+
 	s, err := j.restore(c, lease)
 	if err != nil {
 		return j.failedToStart(lease, err)
 	}
+
 	j.drain.allowed = j.drainLimit > 0
 	defer func() { j.drain = drainState{} }()
 	if execute, err := j.startRun(c, lease); !execute {
@@ -244,6 +252,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		}
 		return term{outcome: skipped, err: j.skipError()}
 	}
+
 	s.start()
 	result, startTime, err := j.execute(c, lease)
 	s.stop()
@@ -251,7 +260,9 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		s.close()
 		return j.failedToExecute(c, lease, err)
 	}
-	ran, lost := j.now().Sub(startTime), lease.Err()
+
+	ran := j.now().Sub(startTime)
+	lost := lease.Err()
 	if result.Lost && lost == nil { // the command was terminated ahead of the deadline
 		lost = j.renewErr(c, lease)
 	}
@@ -259,6 +270,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		j.warnf("run %s: terminated processes that outlived the command; make it wait for them, or raise --linger",
 			j.name)
 	}
+
 	outcome, saveErr := j.saveAndFinish(c, lease, s, result)
 	j.holdUntil(lease, startTime.Add(j.atLeast))
 	code, _ := j.classify(result)
@@ -307,6 +319,7 @@ func (j *job) execute(
 	if j.once.keepOutput {
 		j.tail = new(tail)
 	}
+
 	tree, err := j.startTree(supervisor.Command{
 		Path: j.path, Args: j.argv, Input: j.entry.Input,
 		Env: append(slices.Concat(os.Environ(), j.connEnv, j.onceEnv()),
@@ -319,6 +332,7 @@ func (j *job) execute(
 	if err != nil {
 		return result, startTime, err
 	}
+
 	startTime = j.now()
 	tty := j.commandTerminal()
 	tty.offer(tree.Group())
@@ -330,6 +344,7 @@ func (j *job) execute(
 			j.drain = drainState{}
 		}
 	}
+
 	var overdue <-chan time.Time
 	for stop, reported := lease.Done(), false; ; {
 		select {
@@ -339,7 +354,8 @@ func (j *job) execute(
 				j.infof("run %s: the lease is renewed again", j.name)
 			}
 			// A leader change or takeover ends sooner, and SIGTERM comes later.
-			overdue, reported = time.After(lease.Deadline().Sub(j.now())-j.ttl*2/5), false
+			overdue = time.After(lease.Deadline().Sub(j.now()) - j.ttl*2/5)
+			reported = false
 		case <-overdue:
 			reported = j.reportOverdue(c, lease)
 		case <-stop:
@@ -434,12 +450,16 @@ func (j *job) holdUntil(lease *client.Lease, until clock.Instant) {
 			return
 		}
 	}
+
 	j.leaveToExpire = true
 	j.infof("not releasing lease %q before --at-least %v; it expires within %v", j.name, j.atLeast, j.ttl)
 }
 
 // stopOn records the signal that asked the job to stop, or 0 for none.
-func (j *job) stopOn(sig syscall.Signal) { j.stopping, j.interrupted = sig != 0, sig == unix.SIGINT }
+func (j *job) stopOn(sig syscall.Signal) {
+	j.stopping = sig != 0
+	j.interrupted = sig == unix.SIGINT
+}
 
 // idle waits until the given time or until stop is closed. It returns the signal that interrupted
 // the wait, or 0.

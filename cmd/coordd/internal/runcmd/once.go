@@ -115,11 +115,13 @@ func (j *job) startRun(c *client.Client, lease *client.Lease) (execute bool, err
 	if j.once.key == "" {
 		return true, nil
 	}
+
 	ctx, cancel := j.withWait(lease.Context())
 	defer cancel()
 	if j.zone, err = j.findZone(ctx, c); err != nil {
 		return false, err
 	}
+
 	err = j.callBeforeStart(ctx, func(ctx context.Context) (err error) {
 		if j.startAttempt != nil {
 			j.attempt, execute, err = j.startAttempt(ctx, c, lease)
@@ -128,6 +130,7 @@ func (j *job) startRun(c *client.Client, lease *client.Lease) (execute bool, err
 		}
 		return err
 	})
+
 	c.AbandonRun(ctx, lease, j.once.key, err)
 	switch {
 	case errors.Is(err, runs.ErrNotRetried) && j.attempt.Outcome.Final() && j.schedule.Schedule != nil:
@@ -254,11 +257,13 @@ func (j *job) recordResult(c *client.Client, lease *client.Lease, result runs.Re
 	if j.once.key == "" {
 		return nil
 	}
+
 	key := j.once.key
 	defer context.AfterFunc(lease.Context(), func() {
 		j.warnf("run %s: lease lost; still trying to record the result, unless another run starts key %q first",
 			j.name, key)
 	})()
+
 	warning := fmt.Sprintf("recording the result first; repeat the signal to give up, and key %q may run again", key)
 	err := j.untilRepeatedSignal(context.Background(), warning, func(ctx context.Context) error {
 		return reportIfSlow(ctx, func(ctx context.Context) error {

@@ -47,7 +47,8 @@ func waitAtMost(limit time.Duration, wait func()) {
 
 // startPiped copies a command's output to keep, and to the log or else the streams of this process.
 func (j *job) startPiped(c supervisor.Command, keep *tail) (_ processTree, err error) {
-	t, key := new(pipedTree), lookupEnv(c.Env, "COORDD_RUN_KEY")
+	t := new(pipedTree)
+	key := lookupEnv(c.Env, "COORDD_RUN_KEY")
 	pipe := func(stream string, own *os.File) (*os.File, error) {
 		r, w, err := os.Pipe()
 		if err == nil {
@@ -200,7 +201,8 @@ func (l *jobLog) Write(p []byte) (int, error) {
 
 // copy logs the lines of r. It waits for a slow destination, but drops lines while that is blocked.
 func (l *jobLog) copy(r io.Reader, key, stream string) {
-	lines, queued := bufio.NewReaderSize(r, maxLineBytes), make(chan struct{}, maxStreamLines)
+	lines := bufio.NewReaderSize(r, maxLineBytes)
+	queued := make(chan struct{}, maxStreamLines)
 	for blocked := false; ; {
 		text, _, err := lines.ReadLine()
 		if err != nil {

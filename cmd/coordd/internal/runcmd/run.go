@@ -27,6 +27,7 @@ func NewRun() *cobra.Command {
 		argv    []string
 		badArgs error
 	)
+
 	cmd := &cobra.Command{
 		Use:   "run NAME [flags] [--] COMMAND [ARGUMENT...]",
 		Short: "Run a command while holding a lease",
@@ -64,6 +65,7 @@ fencing token in COORDD_FENCING_TOKEN. Pass that to the stores it writes to.`,
 			return j.run(cmd.Context(), j.runTerms)
 		},
 	}
+
 	o.register(cmd.Flags())
 	return cmd
 }
@@ -124,7 +126,9 @@ func splitArgs(fs *pflag.FlagSet, args []string) (name string, argv []string, er
 	if len(args) == 0 {
 		return "", nil, errors.New("run needs a lease NAME and a COMMAND")
 	}
-	name, argv = args[0], args[1:]
+
+	name = args[0]
+	argv = args[1:]
 	switch {
 	case fs.ArgsLenAtDash() != 0: // no -- has ended the flags yet
 		if err := fs.Parse(argv); err != nil {
@@ -195,6 +199,7 @@ func (o *runOptions) validate(name string, given func(flag string) bool) error {
 	if !given("linger") {
 		o.linger = defaultLinger(given("schedule"))
 	}
+
 	o.ttlSet, o.killAfterSet = given("ttl"), given("kill-after")
 	if err := o.setLimits(); err != nil {
 		return err
@@ -232,6 +237,7 @@ func (o *runOptions) setLimits() error {
 		return cli.Usagef("invalid --ttl %v: want from %v to %v, in whole milliseconds",
 			o.ttl, leases.MinCommandTTL, leases.MaxTTL)
 	}
+
 	o.limits = supervisor.LimitsFor(o.ttl)
 	if o.killAfterSet {
 		// Leave a renewal at least a third of the TTL to complete.
@@ -240,6 +246,7 @@ func (o *runOptions) setLimits() error {
 		}
 		o.limits.Grace = o.killAfter
 	}
+
 	switch {
 	case o.atLeast < 0:
 		return cli.Usagef("invalid --at-least %v: want more than 0s", o.atLeast)
@@ -248,6 +255,7 @@ func (o *runOptions) setLimits() error {
 	case o.atMost > 0 && o.atLeast > o.atMost:
 		return cli.Usagef("invalid --at-least %v: it exceeds --at-most %v", o.atLeast, o.atMost)
 	}
+
 	o.limits.MaxRuntime, o.limits.Linger = o.atMost, time.Duration(o.linger)
 	return nil
 }

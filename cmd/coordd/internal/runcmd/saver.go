@@ -82,7 +82,9 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 	if err != nil {
 		return err
 	}
-	view, files := saved.View(), savedir.Files{}
+
+	view := saved.View()
+	files := savedir.Files{}
 	s.checkpoint = saved
 	if view.Winner != nil && !view.Winner.Value.Deleted {
 		// A read also returns unconfirmed writes. Leaving s.saved nil makes the first save write the
@@ -103,6 +105,7 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 			return err
 		}
 	}
+
 	err = s.job.disk.do(0, func() error {
 		kept, err := s.dir.Restore(ctx, files, token.String())
 		if kept != "" {
@@ -139,6 +142,7 @@ func (s *saver) open(
 	case f.restore.Value != restoreAny:
 		return nil, errs.Advise(err, "use --restore any to start from what is left, which may be nothing")
 	}
+
 	anyCtx, cancel := cli.WithTimeout(ctx, cli.AnyReadTimeout)
 	defer cancel()
 	opts = append(opts, client.WithAnyRead(), client.WithSoleWriter()) // the token was just granted
@@ -146,10 +150,12 @@ func (s *saver) open(
 	if incomplete != nil { // no node responded
 		return nil, err
 	}
+
 	found := "restored %s, but it may be older than the last save"
 	if saved.View().Winner == nil {
 		found = "found no saved state, so %s starts empty"
 	}
+
 	s.job.warnf("run %s: "+found+": %s", s.job.name, f.path, errs.OneLine(err))
 	return saved, nil
 }
@@ -159,6 +165,7 @@ func (s *saver) start() {
 	if s == nil {
 		return
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	s.cancel, s.ended = cancel, make(chan struct{})
 	go func() {
@@ -202,22 +209,27 @@ func (s *saver) save(ctx context.Context) error {
 	if err := s.job.disk.do(0, func() (err error) { state, err = s.dir.List(); return err }); err != nil {
 		return err
 	}
+
 	now := s.clock.Now()
 	if !state.Equal(s.seen) {
-		s.seen, s.seenAt = state, now
+		s.seen = state
+		s.seenAt = now
 	}
 	if s.saved != nil && state.Equal(s.read) {
 		return nil
 	}
+
 	var settled savedir.Listing
 	if now.Sub(s.seenAt) >= saveInterval {
 		settled = s.seen
 	}
+
 	var files savedir.Files
 	var read savedir.Listing
 	if err := s.job.disk.do(0, func() (err error) { files, read, err = s.dir.Read(settled); return err }); err != nil {
 		return err
 	}
+
 	data, err := files.Encode()
 	if err != nil {
 		return err
@@ -234,7 +246,9 @@ func (s *saver) save(ctx context.Context) error {
 		s.reportSites()
 		s.reportArbiter()
 	}
-	s.saved, s.read = data, read
+
+	s.saved = data
+	s.read = read
 	return nil
 }
 
@@ -253,7 +267,8 @@ func (s *saver) reportSites() {
 // reportArbiter warns when local saves start to go without the arbiter.
 func (s *saver) reportArbiter() {
 	before := s.noArbiter
-	if s.noArbiter = s.checkpoint.WithoutArbiter(); s.noArbiter && !before {
+	s.noArbiter = s.checkpoint.WithoutArbiter()
+	if s.noArbiter && !before {
 		s.job.warnf("run %s: the arbiter does not respond, so a loss of saved state would go undetected", s.job.name)
 	}
 }
@@ -267,7 +282,8 @@ func (s *saver) report(err error) saveProblem {
 		if s.reported != problemNone {
 			s.job.infof("run %s: %s is saved again", s.job.name, s.job.dir.path)
 		}
-		s.reported, s.changingSince = problemNone, 0
+		s.reported = problemNone
+		s.changingSince = 0
 		return problem
 	case problem != problemChanging:
 		s.changingSince = 0
@@ -309,9 +325,11 @@ func (s *saver) saveFinal(ctx context.Context) error {
 			lastErr = err
 		}
 		denied := cli.ExitCode(err) == cli.ExitDenied // credentials or a policy may be changing
-		retry, delay := problemOf(err) == problemChanging || cli.Retryable(err) || denied, saveInterval
+		retry := problemOf(err) == problemChanging || cli.Retryable(err) || denied
+		delay := saveInterval
 		if time.Since(began) >= finalSaveTimeout {
-			retry, delay = retry && problemOf(err) == problemUnconfirmed, saveRetryDelay
+			retry = retry && problemOf(err) == problemUnconfirmed
+			delay = saveRetryDelay
 		}
 		if !retry || !cli.Sleep(ctx, delay) {
 			return lastErr

@@ -49,6 +49,7 @@ func (o *runOptions) applySchedule(now time.Time, given func(flag string) bool) 
 	if o.schedule.Schedule, err = runs.ParseSchedule(o.schedule.expr); err != nil {
 		return err
 	}
+
 	o.schedule.startedAt, o.once.key = now, runs.ScheduledKey(o.schedule.Due(now))
 	if !given("wait") {
 		o.wait = cli.WaitFlag(max(defaultWait(o.schedule.Schedule, now), o.conn.Timeout))
@@ -74,6 +75,7 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 	if err := j.connectEarly(limited, c, min(cli.ProbeInterval, j.conn.Timeout/2)); err != nil {
 		return err
 	}
+
 	var listed runs.Job
 	err := j.callBeforeStart(limited, func(ctx context.Context) (err error) {
 		j.once.key, listed, err = c.DueKey(ctx, j.name, j.schedule.Schedule, j.schedule.startedAt)
@@ -82,6 +84,7 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 	if err != nil {
 		return err
 	}
+
 	for _, warning := range listed.Warnings {
 		j.warnf("%s", warning)
 	}
@@ -90,6 +93,7 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 		j.infof("run %s: skipped: its first time is %s", j.name, first)
 		return j.once.failIfManual(j.name, "its first time is "+first+"; use --once to run an earlier one")
 	}
+
 	j.wait = cli.WaitFlag(max(time.Until(j.waitEnd).Round(time.Second), 0))
 	return j.term(ctx, c).err
 }

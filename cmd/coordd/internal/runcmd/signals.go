@@ -35,10 +35,12 @@ func (j *job) drainOn(sig os.Signal) bool {
 	if !j.drain.since.IsZero() {
 		return time.Since(j.drain.since) <= duplicateSignal
 	}
+
 	j.stopping, j.drain.since, j.drain.expired = true, time.Now(), time.After(time.Duration(j.drainLimit))
 	if j.onDrain != nil {
 		j.onDrain()
 	}
+
 	j.infof("run %s: letting the run finish before exiting (--drain %v); repeat the signal to interrupt it",
 		j.name, &j.drainLimit)
 	return true

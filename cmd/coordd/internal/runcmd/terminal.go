@@ -110,10 +110,12 @@ func (t *terminal) close(group int, r supervisor.Result, forwarded map[syscall.S
 		return 0
 	}
 	defer t.file.Close()
-	took, sig := t.reclaim(group), r.Status.Signal()
+	took := t.reclaim(group)
+	sig := r.Status.Signal()
 	if !took || (sig != unix.SIGINT && sig != unix.SIGQUIT) || forwarded[sig] {
 		return 0
 	}
+
 	// Without the foreground change, this process's group would have received the signal too. Send
 	// it now, so that an enclosing script stops. This process catches it.
 	unix.Kill(0, sig)

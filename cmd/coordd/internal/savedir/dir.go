@@ -62,10 +62,12 @@ func open(path string) (*Dir, error) {
 	if info, err := os.Stat(path); err == nil && !info.IsDir() { // OpenRoot would block on a named pipe
 		return nil, &fs.PathError{Op: "open", Path: path, Err: unix.ENOTDIR}
 	}
+
 	root, err := os.OpenRoot(path)
 	if err != nil {
 		return nil, err
 	}
+
 	self, err := root.Open(".")
 	if err != nil {
 		root.Close()
@@ -132,6 +134,7 @@ func (d *Dir) names(limit int) (names []string, err error) {
 	if _, err := d.self.Seek(0, io.SeekStart); err != nil {
 		return nil, err
 	}
+
 	for {
 		part, err := d.self.Readdirnames(maxFiles)
 		names = append(names, slices.DeleteFunc(part, ignored)...)
@@ -153,6 +156,7 @@ func (d *Dir) open(name string) (f *os.File, st unix.Stat_t, err error) {
 	if err != nil {
 		return nil, st, &fs.PathError{Op: "open", Path: filepath.Join(d.path, name), Err: err}
 	}
+
 	f = os.NewFile(uintptr(fd), filepath.Join(d.path, name))
 	if err := unix.Fstat(fd, &st); err != nil {
 		f.Close()

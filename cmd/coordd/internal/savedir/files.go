@@ -42,6 +42,7 @@ func (f Files) Encode() ([]byte, error) {
 	if len(f) > maxFiles {
 		return nil, tooMany()
 	}
+
 	b := binary.AppendUvarint([]byte{version}, uint64(len(f)))
 	before := ""
 	for _, file := range f {
@@ -95,16 +96,19 @@ func Decode(b []byte) (Files, error) {
 	if b[0] != version {
 		return nil, fmt.Errorf("%w: unsupported version %d, want %d", ErrMalformed, b[0], version)
 	}
+
 	r := binenc.NewReader(b[1:], ErrMalformed)
 	files := Files{}
 	before := ""
 	for range r.Uvarint("file count", maxFiles) {
-		name, mode := r.String("name", maxName), r.Uvarint("mode", uint64(fs.ModePerm))
+		name := r.String("name", maxName)
+		mode := r.Uvarint("mode", uint64(fs.ModePerm))
 		if err := cmp.Or(r.Err(), validate(name, mode, before)); err != nil {
 			return nil, err
 		}
 		data := append([]byte{}, r.Bytes("contents", MaxBytes)...)
-		files, before = append(files, File{Name: name, Mode: fs.FileMode(mode), Data: data}), name
+		files = append(files, File{Name: name, Mode: fs.FileMode(mode), Data: data})
+		before = name
 	}
 	if err := r.Finish(); err != nil {
 		return nil, err

@@ -38,13 +38,16 @@ func (d *Dir) List() (Listing, error) {
 	if err := d.checkPath(); err != nil {
 		return Listing{}, err
 	}
+
 	l, err := d.list(maxFiles)
 	if err != nil {
 		return Listing{}, err
 	}
+
 	total := int64(0)
 	for _, e := range l.entries {
-		if total += e.size; total > MaxBytes {
+		total += e.size
+		if total > MaxBytes {
 			largest := slices.MaxFunc(l.entries, func(a, b entry) int { return cmp.Compare(a.size, b.size) })
 			return Listing{}, tooLarge(largest.name, largest.size)
 		}
@@ -74,6 +77,7 @@ func (d *Dir) list(limit int) (Listing, error) {
 	if err != nil {
 		return Listing{}, err
 	}
+
 	l := Listing{entries: make([]entry, 0, len(names))}
 	for _, name := range names {
 		var st unix.Stat_t
@@ -115,6 +119,7 @@ func (d *Dir) Read(seen Listing) (Files, Listing, error) {
 	if d.rules.On(rules.SaveQuiescent) && !first.Equal(seen) && !first.before(now) {
 		return nil, Listing{}, ErrChanging
 	}
+
 	files := make(Files, 0, len(first.entries))
 	for _, e := range first.entries {
 		data, err := d.read(e)
@@ -126,6 +131,7 @@ func (d *Dir) Read(seen Listing) (Files, Listing, error) {
 			return nil, Listing{}, err
 		}
 	}
+
 	last, err := d.List()
 	if d.rules.On(rules.SaveCompares) && err == nil && !last.Equal(first) {
 		err = ErrChanging
@@ -169,6 +175,7 @@ func (d *Dir) read(e entry) ([]byte, error) {
 	if entryOf(e.name, &st) != e {
 		return nil, ErrChanging
 	}
+
 	data, err := io.ReadAll(io.LimitReader(f, e.size+1))
 	if err == nil && int64(len(data)) != e.size {
 		err = ErrChanging

@@ -23,10 +23,12 @@ func (d *Dir) Restore(ctx context.Context, files Files, token string) (backup st
 	if _, err := files.Encode(); err != nil {
 		return "", err
 	}
+
 	p, err := d.plan(files)
 	if err != nil {
 		return "", err
 	}
+
 	act := func(what string, do func() error) {
 		if err != nil {
 			return
@@ -47,16 +49,20 @@ func (d *Dir) Restore(ctx context.Context, files Files, token string) (backup st
 	if len(p.move) > 0 {
 		act("created backup directory", func() (err error) { backup, err = d.makeBackupDir(token); return err })
 	}
+
 	for _, name := range p.move {
 		act("moved", func() error { return d.root.Rename(name, backup+"/"+name) })
 	}
+
 	act("synced backup directory", func() error { return d.sync(backup) })
 	for _, file := range p.write {
 		act("written", func() error { return d.write(file, true) })
 	}
+
 	for _, name := range p.remove {
 		act("removed", func() error { return d.root.Remove(name) })
 	}
+
 	act("synced", func() error { return d.sync("") })
 	act("checked", func() error { return d.check(files) })
 	act("recorded", func() error { return d.writeDigests(files.digests()) })
@@ -83,10 +89,12 @@ func (d *Dir) plan(files Files) (p plan, err error) {
 	if err != nil {
 		return p, err
 	}
+
 	wanted := map[string]digest{}
 	for _, f := range files {
 		wanted[f.Name] = f.digest()
 	}
+
 	upToDate := map[string]bool{}
 	for _, e := range current.entries {
 		sum, known := d.digest(e)
@@ -103,6 +111,7 @@ func (d *Dir) plan(files Files) (p plan, err error) {
 			p.remove = append(p.remove, e.name)
 		}
 	}
+
 	p.write = slices.DeleteFunc(slices.Clone(files), func(f File) bool { return upToDate[f.Name] })
 	return p, nil
 }
@@ -132,7 +141,8 @@ func (d *Dir) writeSentinel(token string) error {
 
 func (d *Dir) makeBackupDir(token string) (name string, err error) {
 	for i := range 1000 {
-		if name = backupPrefix + token; i > 0 {
+		name = backupPrefix + token
+		if i > 0 {
 			name = fmt.Sprintf("%s.%d", name, i)
 		}
 		if err = d.root.Mkdir(name, 0o700); !errors.Is(err, fs.ErrExist) {

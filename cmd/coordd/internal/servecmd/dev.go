@@ -49,6 +49,7 @@ func NewDev() *cobra.Command {
 		limits  node.Config
 		verbose bool
 	)
+
 	cmd := &cobra.Command{
 		Use:   "dev",
 		Short: "Run a local three-member cluster for development",
@@ -93,8 +94,10 @@ func NewDev() *cobra.Command {
 			members := devMembers(addrs, sockets, store, log)
 			for i := range members {
 				m := &members[i]
-				m.Checkpoints, m.Topics, m.MaxTopics, m.MaxTopicBytes = limits.Checkpoints, limits.Topics,
-					limits.MaxTopics, limits.MaxTopicBytes
+				m.Checkpoints = limits.Checkpoints
+				m.Topics = limits.Topics
+				m.MaxTopics = limits.MaxTopics
+				m.MaxTopicBytes = limits.MaxTopicBytes
 				memberconfig.SetJournalLimits(m)
 			}
 			onReady := func(state string, took time.Duration) {
@@ -103,6 +106,7 @@ func NewDev() *cobra.Command {
 			return runDev(cmd.Context(), members, onReady, onStop)
 		},
 	}
+
 	cmd.Flags().Var(&listen, "listen", "address of the first member; the others add 10 and 20 to the port")
 	cmd.Flags().BoolVarP(&verbose, "verbose", "v", false, "log at info level")
 	cmd.Flags().Var(&kind, "arbiter", "whether the cluster has an arbiter")
@@ -123,12 +127,14 @@ func devAddresses(first string) ([]string, error) {
 		return nil, cli.Usagef("invalid --listen %q: want a loopback address; use coordd serve for remote access",
 			first)
 	}
+
 	port, err := strconv.Atoi(portText)
 	const limit = 1<<16 - 1 - devNodes*devPortStep
 	if err != nil || port < 1 || port > limit {
 		return nil, cli.Usagef("invalid --listen %q: want a port from 1 to %d (the members use three ports, %d apart)",
 			first, limit, devPortStep)
 	}
+
 	var addrs []string
 	for i := range devNodes {
 		addrs = append(addrs, net.JoinHostPort(host, strconv.Itoa(port+i*devPortStep)))
@@ -149,6 +155,7 @@ func runDev(
 		onStop()
 		err = errors.Join(err, closeAll(nodes))
 	}()
+
 	for _, config := range members {
 		if err := memberconfig.Validate(&config, flagset.Flags); err != nil {
 			return err
@@ -165,6 +172,7 @@ func runDev(
 			return startError(err, "--listen")
 		}
 	}
+
 	state, err := devReady(ctx, members)
 	if ctx.Err() != nil {
 		return nil // interrupted by a signal
@@ -172,6 +180,7 @@ func runDev(
 	if err != nil {
 		return err
 	}
+
 	onReady(state, time.Since(startTime))
 	return waitForFailure(ctx, nodes)
 }
@@ -195,7 +204,8 @@ func devMembers(addrs []string, sockets string, store arbiter.Store, log *slog.L
 			Log:              log,
 		}
 		if store == nil { // otherwise they discover each other through the arbiter
-			config.Join, config.Bootstrap = addrs, true
+			config.Join = addrs
+			config.Bootstrap = true
 		}
 		enableMetrics(&config)
 		members = append(members, config)
@@ -215,6 +225,7 @@ func waitForFailure(ctx context.Context, nodes []*node.Node) error {
 			}
 		}()
 	}
+
 	select {
 	case <-ctx.Done():
 		return nil
@@ -253,10 +264,12 @@ func devReady(ctx context.Context, members []node.Config) (state string, err err
 		unsynced := func(m *coorddv1.Member) bool { return m.GetUnsynced() || !m.GetVoter() }
 		return fallback(r.GetCluster()) || ready(r) && len(all) == len(members) && !slices.ContainsFunc(all, unsynced)
 	}
+
 	resp, err := c.Status(ctx, synced)
 	if err == nil && !ready(resp) {
 		err = fmt.Errorf("no leader elected within %v; run with -v to see the logs", devStartTimeout)
 	}
+
 	switch {
 	case err != nil:
 		return "", cli.Exit(cli.ExitInternal, err)
@@ -277,6 +290,7 @@ func devBanner(self string, members []node.Config, state string, took time.Durat
 	if addrs[0] != cli.DefaultAddr {
 		fmt.Fprintf(&b, "  export COORDD_ADDR=%s\n", strings.Join(addrs, ","))
 	}
+
 	fmt.Fprintf(&b,
 		"  %s run nightly --wait forever -- sh -c 'echo \"my token is $COORDD_FENCING_TOKEN\"; sleep 10'\n\n", self)
 	fmt.Fprintf(&b, "Inspect the cluster and the lease:\n\n")
@@ -286,10 +300,12 @@ func devBanner(self string, members []node.Config, state string, took time.Durat
 	if members[0].Arbiter == nil {
 		return b.String()
 	}
+
 	fmt.Fprintf(&b, "\nFail over to the arbiter and back; holders keep their leases:\n\n")
 	for _, to := range []string{admincmd.ToFallback, admincmd.ToRaft} {
 		fmt.Fprintf(&b, "  %s failover --to %s --admin-socket %s\n", self, to, members[0].AdminSocket)
 	}
+
 	fmt.Fprintf(&b, "  %s authority history\n", self)
 	return b.String()
 }

@@ -29,6 +29,7 @@ func availableCPUs(log *slog.Logger) float64 {
 	} else {
 		defer runtime.SetDefaultGOMAXPROCS() // maxprocs ends the runtime's own updates
 	}
+
 	_, err := maxprocs.Set(maxprocs.RoundQuotaFunc(func(limit float64) int {
 		cpus = min(cpus, limit)
 		return procs

@@ -20,6 +20,7 @@ func NewRecover() *cobra.Command {
 		epoch               uint32
 		out                 cli.Output
 	)
+
 	cmd := &cobra.Command{
 		Use:   "recover",
 		Short: "Rebuild a cluster from one member after losing quorum",
@@ -74,6 +75,7 @@ have missed an earlier recovery, import or raise-epoch.`,
 			return nil
 		},
 	}
+
 	cmd.Flags().StringVar(&data, "data-dir", "", "data `directory` of the member to recover")
 	cmd.Flags().Uint32Var(&epoch, "epoch", 0, "new epoch, above any used before (default: the log's plus 1024)")
 	cmd.Flags().BoolVar(&check, "check", false, "show the plan without changing anything")
@@ -99,6 +101,7 @@ func (v recoveryView) WriteText(w io.Writer) {
 	if v.HoldersStopped {
 		wait = "immediately (--holders-stopped)"
 	}
+
 	cli.WriteFields(w,
 		"cluster", v.Cluster.String(),
 		"member", v.Member,

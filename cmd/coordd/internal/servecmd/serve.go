@@ -74,6 +74,7 @@ Flags override environment variables, which override the --config file.`,
 			return err
 		},
 	}
+
 	o.register(cmd.Flags())
 	return cmd
 }
@@ -135,6 +136,7 @@ func (o *serveOptions) config(
 	if !fs.Changed("http") {
 		c.HTTP = defaultHTTPAddr(c.Listen, c.TLS != nil)
 	}
+
 	enableMetrics(&c)
 	c.CPUs = availableCPUs(log)
 
@@ -179,6 +181,7 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 	if err != nil {
 		return err
 	}
+
 	config.Log.Info("coordd "+version.String(), "node", config.Name, "listen", config.Listen,
 		"http", cmp.Or(config.HTTP, "off"), "data", cmp.Or(config.DataDir, "in memory"),
 		"checkpoint_total_bytes", config.Checkpoints.Total, "topic_total_bytes", config.MaxTopicBytes)
@@ -201,6 +204,7 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 	case <-n.Done():
 	case <-ctx.Done():
 	}
+
 	stop() // let a second signal kill the process
 	notifying.Wait()
 
@@ -221,6 +225,7 @@ func serve(ctx context.Context, config node.Config, drills bool) error {
 	if err != nil {
 		return cli.Exit(cli.ExitInternal, err)
 	}
+
 	config.Log.Info("stopped", "node", config.Name)
 	return nil
 }

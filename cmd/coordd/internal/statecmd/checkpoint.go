@@ -119,6 +119,7 @@ func newCheckpointPut() *cobra.Command {
 		grant   grantFlags
 		confirm cli.ConfirmFlag
 	)
+
 	cmd := &cobra.Command{
 		Use:   "put LEASE [FILE]",
 		Short: "Save a checkpoint",
@@ -159,6 +160,7 @@ fencing token and proof, which coordd run provides in the environment.`,
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
+
 	key.Register(cmd.Flags())
 	grant.register(cmd.Flags(), "(required)")
 	confirm.Register(cmd.Flags())
@@ -176,6 +178,7 @@ func readInput(stdin io.Reader, file []string, limit int) ([]byte, error) {
 		defer f.Close()
 		from = f
 	}
+
 	data, err := io.ReadAll(io.LimitReader(from, int64(limit)+1))
 	switch {
 	case err != nil:
@@ -192,6 +195,7 @@ func newCheckpointGet() *cobra.Command {
 		key      cli.KeyFlag
 		complete bool
 	)
+
 	cmd := &cobra.Command{
 		Use:   "get LEASE",
 		Short: "Print a checkpoint",
@@ -224,6 +228,7 @@ Use --complete when you resume a job, so that no confirmed write is missed.`,
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
+
 	key.Register(cmd.Flags())
 	cmd.Flags().BoolVar(&complete, "complete", false, "fail unless the read sees every confirmed write")
 	return op.Register(cmd)
@@ -337,6 +342,7 @@ func newCheckpointResolve() *cobra.Command {
 		drop  []string
 		take  string
 	)
+
 	cmd := &cobra.Command{
 		Use:   "resolve LEASE (--drop VERSION... | --take VERSION)",
 		Short: "Resolve conflicting versions",
@@ -371,6 +377,7 @@ them, as under coordd run. To list the versions, run coordd checkpoint get -o js
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
+
 	cmd.Flags().StringArrayVar(&drop, "drop", nil, "discard this `version` (repeatable)")
 	cmd.Flags().StringVar(&take, "take", "", "make this `version` the current value")
 	grant.register(cmd.Flags(), "(for --drop)")

@@ -16,6 +16,7 @@ func newCheckpointList() *cobra.Command {
 		op      cli.ClientCall
 		deleted bool
 	)
+
 	cmd := &cobra.Command{
 		Use:   "list [PREFIX]",
 		Short: "List checkpoints",
@@ -39,7 +40,8 @@ func newCheckpointList() *cobra.Command {
 					for _, found := range page.Entries {
 						view.Checkpoints = append(view.Checkpoints, viewWithoutData(found.View, found.Bytes))
 					}
-					if req.After = page.Next; req.After == (checkpoints.Key{}) {
+					req.After = page.Next
+					if req.After == (checkpoints.Key{}) {
 						return view, nil
 					}
 				}
@@ -47,6 +49,7 @@ func newCheckpointList() *cobra.Command {
 		},
 		ValidArgsFunction: cli.CompleteLease,
 	}
+
 	cmd.Flags().BoolVar(&deleted, "deleted", false, "include deleted checkpoints that are not compacted yet")
 	return op.Register(cmd)
 }

@@ -85,6 +85,7 @@ func (v siblingView) text() string {
 	if v.Deleted {
 		what = "deleted"
 	}
+
 	where := ""
 	if v.Node != "" {
 		where = " at " + cli.Printable(v.Node)
@@ -92,6 +93,7 @@ func (v siblingView) text() string {
 	if v.Site != "" {
 		where += " (" + cli.Printable(v.Site) + ")"
 	}
+
 	when := ""
 	if v.At != nil {
 		when = ", " + v.At.Format(time.DateTime)
@@ -120,6 +122,7 @@ func (v checkpointsView) WriteText(w io.Writer) {
 		fmt.Fprintln(w, "no checkpoints")
 		return
 	}
+
 	cli.WriteTable(w, "LEASE\tKEY\tTOKEN\tBYTES\tSAVED AT\tMEMBER\tCONFLICTS", v.Checkpoints,
 		func(c CheckpointView) []string {
 			row := []string{c.Lease, c.Key, "", "", "", "", strconv.Itoa(len(c.Others))}

@@ -26,6 +26,7 @@ func NewEvents() *cobra.Command {
 		follow     bool
 		concurrent bool
 	)
+
 	cmd := &cobra.Command{
 		Use:   "events",
 		Short: "Show cluster events from all sites",
@@ -54,6 +55,7 @@ checkpoint conflicts. Events are in causal order where it is known, or else by t
 			return e.history(cmd.Context())
 		},
 	}
+
 	cmd.Flags().BoolVarP(&follow, "follow", "f", false, "stream new events")
 	cmd.Flags().BoolVar(&concurrent, "concurrent", false, "mark events that were concurrent at different sites")
 	return op.Register(cmd)
@@ -85,14 +87,17 @@ func (e *eventPrinter) history(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	conflicts, err := e.conflicts(ctx)
 	if err != nil {
 		return err
 	}
+
 	changes, err := e.changes(ctx)
 	if err != nil {
 		fmt.Fprintf(e.stderr, "coordd: skipping lease changes: %s\n", errs.OneLine(err))
 	}
+
 	for _, v := range insertChanges(mergeByTime(sortCausally(journal), conflicts), changes) {
 		if err := e.emit(v); err != nil {
 			return err
@@ -127,7 +132,8 @@ func (e *eventPrinter) conflicts(ctx context.Context) (all []EventView, err erro
 				all = append(all, viewConflict(found.View, found.Bytes))
 			}
 		}
-		if l.After = page.Next; l.After == (checkpoints.Key{}) {
+		l.After = page.Next
+		if l.After == (checkpoints.Key{}) {
 			return all, nil
 		}
 	}
@@ -149,10 +155,12 @@ func (e *eventPrinter) changes(ctx context.Context) (all []EventView, err error)
 	if !errors.Is(err, errWatchDone) {
 		return nil, err
 	}
+
 	first := leases.Position{Epoch: 1, Revision: 1} // before the first grant
 	all, err = e.changesBetween(ctx, first, newest)
 	if missed, ok := errors.AsType[*leases.MissedError](err); ok {
-		if first = missed.Oldest; first.Epoch == 0 { // the history is complete but starts in a later epoch
+		first = missed.Oldest
+		if first.Epoch == 0 { // the history is complete but starts in a later epoch
 			first = leases.Position{Epoch: newest.Epoch, Revision: 1}
 		}
 		all, err = e.changesBetween(ctx, first, newest)
@@ -237,7 +245,8 @@ func (e *eventPrinter) followConflicts(ctx context.Context) error {
 			started = true
 			return nil
 		}
-		previous, current := known[v.Key], versionsOf(v.Others)
+		previous := known[v.Key]
+		current := versionsOf(v.Others)
 		known[v.Key] = current
 		if !started || current == previous || current == "" {
 			return nil

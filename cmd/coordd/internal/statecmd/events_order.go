@@ -22,10 +22,12 @@ func sortCausally(all []EventView) []EventView {
 		actor := v.message.Dot.Actor
 		pending[actor] = append(pending[actor], v)
 	}
+
 	for len(pending) > 0 {
 		actor := nextPublisher(pending)
 		ordered = append(ordered, pending[actor][0])
-		if pending[actor] = pending[actor][1:]; len(pending[actor]) == 0 {
+		pending[actor] = pending[actor][1:]
+		if len(pending[actor]) == 0 {
 			delete(pending, actor)
 		}
 	}
@@ -43,7 +45,8 @@ func nextPublisher(pending map[vclock.Actor][]EventView) vclock.Actor {
 		return true
 	}
 	return slices.MinFunc(slices.Collect(maps.Keys(pending)), func(a, b vclock.Actor) int {
-		v, w := pending[a][0], pending[b][0]
+		v := pending[a][0]
+		w := pending[b][0]
 		first := 0
 		switch {
 		case ready(v) && !ready(w):
@@ -62,6 +65,7 @@ func mergeByTime(sources ...[]EventView) (all []EventView) {
 		EventView
 		at time.Time
 	}
+
 	var merged []timed
 	for _, source := range sources {
 		var at time.Time
@@ -72,6 +76,7 @@ func mergeByTime(sources ...[]EventView) (all []EventView) {
 			merged = append(merged, timed{v, at})
 		}
 	}
+
 	slices.SortStableFunc(merged, func(a, b timed) int { return a.at.Compare(b.at) })
 	for _, p := range merged {
 		all = append(all, p.EventView)
@@ -87,6 +92,7 @@ func insertChanges(events, changes []EventView) (all []EventView) {
 		epoch uint32
 		mode  string
 	}
+
 	seen := map[transition]bool{}
 	end := map[uint32]int{} // by epoch, the index after the last event that changes must follow
 	for i, v := range events {
@@ -95,6 +101,7 @@ func insertChanges(events, changes []EventView) (all []EventView) {
 			seen[t], end[v.epoch] = true, i+1
 		}
 	}
+
 	next := 0
 	for _, c := range changes {
 		until := next
@@ -108,7 +115,8 @@ func insertChanges(events, changes []EventView) (all []EventView) {
 				break
 			}
 		}
-		all, next = append(append(all, events[next:until]...), c), until
+		all = append(append(all, events[next:until]...), c)
+		next = until
 	}
 	return append(all, events[next:]...)
 }
@@ -128,14 +136,17 @@ func (s printedSpans) concurrent(v EventView) (all []rangeView) {
 	if v.Conflict != nil {
 		return v.remoteSiblings()
 	}
+
 	m := v.message
 	if m == nil {
 		return nil
 	}
+
 	known := map[vclock.Actor]uint64{}
 	for i := range m.After.All() {
 		known[i.Actor] = i.To // the last interval is the newest
 	}
+
 	for _, actor := range slices.SortedFunc(maps.Keys(s), vclock.Actor.Compare) {
 		other := s[actor]
 		from := max(known[actor]+1, other.first)
@@ -150,6 +161,7 @@ func (s printedSpans) concurrent(v EventView) (all []rangeView) {
 	if s[m.Dot.Actor] == nil {
 		s[m.Dot.Actor] = &publisherSpan{node: m.Node, site: m.Site, first: m.Dot.Counter}
 	}
+
 	s[m.Dot.Actor].last = m.Dot.Counter
 	return all
 }

@@ -57,14 +57,18 @@ func viewEntry(e topics.Event) EventView {
 	if m == nil {
 		return EventView{Source: fromJournal, Kind: "missed", Missed: e.Missed.Count()}
 	}
+
 	v := EventView{
 		Source: fromJournal, Kind: "unreadable", ID: m.Dot.String(), At: cli.OptionalTime(time.UnixMilli(m.At)),
 		Node: m.Node, Site: m.Site, message: m,
 	}
+
 	var entry node.Event
 	if json.Unmarshal(m.Payload, &entry) == nil {
-		v.Kind, v.Entry = entry.Kind, m.Payload
-		v.epoch, v.mode = entry.Epoch, entry.Mode
+		v.Kind = entry.Kind
+		v.Entry = m.Payload
+		v.epoch = entry.Epoch
+		v.mode = entry.Mode
 	}
 	return v
 }
@@ -88,9 +92,12 @@ func viewConflict(c checkpoints.View, bytes int) EventView {
 	v := EventView{Source: fromCheckpoints, Kind: "conflict", Conflict: &shown}
 	all := shown.Others
 	if w := shown.Winner; w != nil {
-		v.ID, v.Node, v.Site = w.Version, w.Node, w.Site
+		v.ID = w.Version
+		v.Node = w.Node
+		v.Site = w.Site
 		all = append([]siblingView{*w}, all...)
 	}
+
 	for _, o := range all {
 		if o.At != nil && (v.At == nil || o.At.After(*v.At)) {
 			v.At = o.At
@@ -111,7 +118,8 @@ func (v EventView) remoteSiblings() (all []rangeView) {
 }
 
 func (v EventView) WriteText(w io.Writer) {
-	at, where := "-", "Raft log"
+	at := "-"
+	where := "Raft log"
 	if v.At != nil {
 		at = v.At.Format("2006-01-02T15:04:05.000Z")
 	}
@@ -121,10 +129,12 @@ func (v EventView) WriteText(w io.Writer) {
 	if v.Site != "" {
 		where += " (" + v.Site + ")"
 	}
+
 	id := ""
 	if v.message != nil {
 		id = "  [" + shortID(v.ID) + "]"
 	}
+
 	fmt.Fprintf(w, "%-24s  %-16s  %s%s\n", at, cli.Printable(where), v.describe(), id)
 	for _, r := range v.Concurrent {
 		to := ""
@@ -153,10 +163,12 @@ func (v EventView) describe() string {
 	case v.Missed > 0:
 		return fmt.Sprintf("%d journal entries were discarded", v.Missed)
 	}
+
 	var n node.Event
 	if json.Unmarshal(v.Entry, &n) != nil {
 		return "unreadable journal entry"
 	}
+
 	switch n.Kind {
 	case node.EventAuthority:
 		return fmt.Sprintf("mode %s in epoch %d: %s by %s", cli.Printable(n.Mode), n.Epoch, cli.Printable(n.Reason),

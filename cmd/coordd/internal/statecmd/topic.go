@@ -52,6 +52,7 @@ func newTopicPublish() *cobra.Command {
 		after   topicPositionFlag
 		confirm cli.ConfirmFlag
 	)
+
 	cmd := &cobra.Command{
 		Use:   "publish TOPIC [FILE]",
 		Short: "Publish a message",
@@ -84,6 +85,7 @@ To keep two messages in order, pass the first one's position as --after.`,
 		},
 		ValidArgsFunction: cli.CompletePublish,
 	}
+
 	cmd.Flags().Var(&after, "after", "deliver the message only after this position")
 	confirm.Register(cmd.Flags())
 	return op.Register(cmd)
@@ -123,6 +125,7 @@ func newTopicTail() *cobra.Command {
 		from   topicPositionFlag
 		follow bool
 	)
+
 	cmd := &cobra.Command{
 		Use:   "tail TOPIC",
 		Short: "Print the messages of a topic",
@@ -163,6 +166,7 @@ payload. JSON output includes the position to resume from.`,
 		},
 		ValidArgsFunction: cli.CompleteTopic,
 	}
+
 	cmd.Flags().Var(&from, "from", "resume after this position (default: the beginning)")
 	cmd.Flags().BoolVarP(&follow, "follow", "f", false, "keep streaming new messages")
 	return op.Register(cmd)

@@ -38,17 +38,20 @@ func (s *subscriber) run(ctx context.Context, conn *transport.Conn, on func(topi
 			return err
 		}
 	}
+
 	ctx, search, end := cli.WithIdleTimeout(ctx, s.timeout)
 	defer end()
 	if s.follow {
 		search.Stop()
 	}
+
 	var lastErr error
 	var down cli.Outage
 	for pause := cli.MinRetryDelay; ; pause = min(2*pause, cli.MaxRetryDelay) {
 		err := conn.Topics().Subscribe(ctx, s.topic, s.at, s.follow, func(e topics.Event) error {
 			pause = cli.MinRetryDelay
-			if s.at = e.Position; !s.follow {
+			s.at = e.Position
+			if !s.follow {
 				search.Reset(s.timeout)
 			}
 			return on(e)

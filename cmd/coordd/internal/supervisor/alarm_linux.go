@@ -21,6 +21,7 @@ func newAlarm() (*alarm, error) {
 	if err != nil {
 		return nil, fmt.Errorf("create a suspend-aware timer: %w", err)
 	}
+
 	c := make(chan struct{}, 1)
 	go func() {
 		timer := os.NewFile(uintptr(fd), "timerfd")

@@ -17,6 +17,7 @@ func runAsInit() {
 	if err != nil {
 		return
 	}
+
 	signals := make(chan os.Signal, 16)
 	defer signal.Stop(signals)
 	for _, sig := range []os.Signal{
@@ -27,25 +28,30 @@ func runAsInit() {
 			signal.Notify(signals, sig)
 		}
 	}
+
 	// In its own group, the child does not receive Ctrl-C twice. If this process does not lead a
 	// session, the terminal belongs to a shell outside the container.
 	session, _ := unix.Getsid(0)
 	attr := &syscall.SysProcAttr{Setpgid: session == 1}
 	if tty, err := unix.Open("/dev/tty", unix.O_RDWR|unix.O_CLOEXEC, 0); err == nil {
 		defer unix.Close(tty)
-		attr.Foreground, attr.Ctty = attr.Setpgid, tty
+		attr.Foreground = attr.Setpgid
+		attr.Ctty = tty
 	}
+
 	child, err := syscall.ForkExec(self, os.Args,
 		&syscall.ProcAttr{Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: attr})
 	if err != nil {
 		return
 	}
+
 	HideCommand()
 	go func() {
 		for sig := range signals {
 			unix.Kill(child, sig.(syscall.Signal))
 		}
 	}()
+
 	for {
 		var status syscall.WaitStatus
 		switch pid, _ := syscall.Wait4(-1, &status, unix.WUNTRACED, nil); {

@@ -50,6 +50,7 @@ func serve(args []string) int {
 		fmt.Fprintf(os.Stderr, "%s %s is for internal use only: %v\n", os.Args[0], subcommand, err)
 		return int(unix.EINVAL)
 	}
+
 	// The command dies with the thread that forked it, so that thread must stay alive.
 	runtime.LockOSThread()
 	w := &process{reports: reports, child: make(chan os.Signal, 1), lingerEnd: math.MaxInt64}
@@ -60,6 +61,7 @@ func serve(args []string) int {
 		w.witness.stop()
 		return w.reportFailure(err)
 	}
+
 	w.watch()
 	return 0
 }
@@ -70,6 +72,7 @@ func parseArgs(args []string) (requests, reports *os.File, l Limits, err error) 
 	if len(args) < 10 {
 		return nil, nil, l, errors.New("too few arguments")
 	}
+
 	var files [2]*os.File
 	for i := range 5 {
 		fd, err := strconv.Atoi(args[i])
@@ -85,6 +88,7 @@ func parseArgs(args []string) (requests, reports *os.File, l Limits, err error) 
 			return nil, nil, l, fmt.Errorf("file %d: %w", fd, err)
 		}
 	}
+
 	for i, d := range []*time.Duration{&l.Margin, &l.Grace, &l.MaxRuntime, &l.Linger, &l.Settle} {
 		if *d, err = time.ParseDuration(args[5+i]); err != nil {
 			return nil, nil, l, err
@@ -116,6 +120,7 @@ func (p *process) start(requests *os.File, l Limits) error {
 	if err := becomeSubreaper(); err != nil {
 		return err
 	}
+
 	var err error
 	if p.alarm, err = newAlarm(); err != nil {
 		return err
@@ -125,18 +130,22 @@ func (p *process) start(requests *os.File, l Limits) error {
 			return err
 		}
 	}
+
 	c, err := readStart(requests)
 	if err != nil {
 		return errLate
 	}
+
 	p.plan = newPlan(l, c.Deadline)
 	if step, _ := p.plan.next(clock.System().Now()); step != wait {
 		return errLate
 	}
+
 	attr := &syscall.ProcAttr{Dir: c.Dir, Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: commandAttr()}
 	if p.tree.command, err = p.witness.forkExec(c.Path, c.Args, attr); err != nil {
 		return &exec.Error{Name: c.Path, Err: err}
 	}
+
 	p.plan.end = l.end(clock.System().Now())
 	p.tree.stopped = func(by syscall.Signal) { p.report(reportStopped, int64(by)) }
 	p.tree.survived = func(pid int) { p.reportProcess(reportSurvivor, pid) }
@@ -210,6 +219,7 @@ func (p *process) watch() {
 			}
 		}
 	}
+
 	p.finish()
 }
 
@@ -224,6 +234,7 @@ func (p *process) linger(now clock.Instant) {
 	if p.stopping {
 		limit = min(limit, cleanupGrace)
 	}
+
 	p.lingerEnd = min(p.lingerEnd, now.Add(limit))
 
 	step, _ := p.plan.next(now)
@@ -321,6 +332,7 @@ func (p *process) finish() {
 		// event shows that it is still at work, so this can only be a delay.
 		time.Sleep(p.plan.limits.Settle)
 	}
+
 	p.report(reportSignaled, int64(p.witness.stop()))
 	p.report(k, int64(*p.tree.status))
 }

@@ -144,20 +144,24 @@ func Start(c Command) (*Tree, error) {
 	if err := becomeSubreaper(); err != nil {
 		return nil, err
 	}
+
 	childRequests, requests, err := os.Pipe()
 	if err != nil {
 		return nil, err
 	}
+
 	reports, childReports, err := os.Pipe()
 	if err != nil {
 		childRequests.Close()
 		requests.Close()
 		return nil, err
 	}
+
 	t := &Tree{
 		limits: c.Limits, deadline: c.Deadline, latest: math.MaxInt64, requests: requests, warnf: c.Warnf,
 		started: make(chan frame, 1), stopped: make(chan syscall.Signal, 1), done: make(chan struct{}),
 	}
+
 	t.supervisor, err = startSupervisor(c, childRequests, childReports)
 	childRequests.Close()
 	childReports.Close()
@@ -166,6 +170,7 @@ func Start(c Command) (*Tree, error) {
 		reports.Close()
 		return nil, fmt.Errorf("start supervisor: %w", err)
 	}
+
 	t.backstop = clock.AfterFunc(clock.System(), c.Limits.backstop(c.Deadline), t.takeOver)
 	_ = writeStart(requests, c) // it fails only if the supervisor has exited, which monitor reports
 	go t.monitor(reports)
@@ -179,6 +184,7 @@ func startSupervisor(c Command, requests, reports *os.File) (*exec.Cmd, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	stdin := os.Stdin
 	if c.Detach {
 		var input *os.File
@@ -191,6 +197,7 @@ func startSupervisor(c Command, requests, reports *os.File) (*exec.Cmd, error) {
 			input.WriteString(c.Input) // it fails if the command exits without reading
 		}()
 	}
+
 	forkMu.Lock()
 	defer forkMu.Unlock()
 	args := []string{os.Args[0], subcommand}
@@ -202,6 +209,7 @@ func startSupervisor(c Command, requests, reports *os.File) (*exec.Cmd, error) {
 		defer closeOnExec(fd, fd > unix.Stderr)
 		args = append(args, strconv.Itoa(fd))
 	}
+
 	args = append(args, c.Limits.Margin.String(), c.Limits.Grace.String(), c.Limits.MaxRuntime.String(),
 		c.Limits.Linger.String(), c.Limits.Settle.String())
 	cmd := &exec.Cmd{
@@ -210,6 +218,7 @@ func startSupervisor(c Command, requests, reports *os.File) (*exec.Cmd, error) {
 		// A separate group protects it from signals sent to the wrapper's group.
 		SysProcAttr: &syscall.SysProcAttr{Setpgid: !c.Detach, Setsid: c.Detach},
 	}
+
 	spared.mu.Lock()
 	defer spared.mu.Unlock()
 	if spared.trees == 0 {
@@ -218,6 +227,7 @@ func startSupervisor(c Command, requests, reports *os.File) (*exec.Cmd, error) {
 	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
+
 	spared.pids[cmd.Process.Pid] = true
 	spared.trees++
 	return cmd, nil
@@ -240,6 +250,7 @@ func (t *Tree) awaitStart(path string) (*Tree, error) {
 		t.limitRuntime(clock.System().Now())
 		return t, nil
 	}
+
 	<-t.done
 	switch {
 	case !ok:
@@ -287,7 +298,8 @@ func (t *Tree) Terminate() {
 func (t *Tree) Kill() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.killed, t.deadline = true, 0
+	t.killed = true
+	t.deadline = 0
 	t.backstop.Reset(clock.System().Now().Add(t.limits.Margin / 2))
 	t.send(frame{requestDeadline, 0})
 }
@@ -332,6 +344,7 @@ func (t *Tree) monitor(reports *os.File) {
 		spared.trees--
 		close(t.done)
 	}()
+
 	orphans := tree{survived: t.warnSurvivor}
 	final := t.read(reports, &orphans)
 	spared.mu.Lock()
@@ -344,11 +357,13 @@ func (t *Tree) monitor(reports *os.File) {
 	if final {
 		return
 	}
+
 	orphans.kill()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := clock.System().Now()
-	tooLate, timedOut := newPlan(t.limits, t.deadline).tooLate(now), !now.Before(t.latest)
+	tooLate := newPlan(t.limits, t.deadline).tooLate(now)
+	timedOut := !now.Before(t.latest)
 	t.result = Result{SupervisorKilled: true, Lost: tooLate || t.overdue.Load() && !timedOut, TimedOut: timedOut}
 }
 
@@ -381,8 +396,9 @@ func (t *Tree) read(reports *os.File, orphans *tree) (final bool) {
 		case reportCutShort:
 			t.result.CutShort = true
 		case reportExited, reportLost, reportTimedOut:
-			t.result.Status, t.result.Lost, t.result.TimedOut = syscall.WaitStatus(f.value), f.kind == reportLost,
-				f.kind == reportTimedOut
+			t.result.Status = syscall.WaitStatus(f.value)
+			t.result.Lost = f.kind == reportLost
+			t.result.TimedOut = f.kind == reportTimedOut
 			final = true
 		}
 	}

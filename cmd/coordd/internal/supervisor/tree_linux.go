@@ -138,6 +138,7 @@ func (t *tree) killOnce() (pids map[int]bool, none bool) {
 	if len(spared.pids) == 0 && t.reap() {
 		return nil, true
 	}
+
 	t.killGroup()
 	pids = children(os.Getpid())
 	maps.DeleteFunc(pids, func(pid int, _ bool) bool { return spared.pids[pid] })
@@ -145,6 +146,7 @@ func (t *tree) killOnce() (pids map[int]bool, none bool) {
 	if len(spared.pids) == 0 {
 		return pids, false
 	}
+
 	for pid := range pids { // reap would also take the spared children
 		syscall.Wait4(pid, nil, unix.WNOHANG, nil)
 	}
@@ -187,6 +189,7 @@ func children(pid int) map[int]bool {
 			}
 		}
 	}
+
 	tasks, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid))
 	for _, task := range tasks {
 		add(os.ReadFile(task))

@@ -31,6 +31,7 @@ func (t *tree) reap() (none bool) {
 	if t.command == 0 {
 		return true
 	}
+
 	for t.status == nil {
 		var ws syscall.WaitStatus
 		pid, err := syscall.Wait4(t.command, &ws, unix.WNOHANG|unix.WUNTRACED, nil)

@@ -31,6 +31,7 @@ func startWitness() (witness, error) {
 			set |= 1 << (sig - 1)
 		}
 	}
+
 	var all, old unix.Sigset_t
 	for i := range all.Val {
 		all.Val[i] = ^all.Val[i]
@@ -63,6 +64,7 @@ func forkWitness(set uint64, parent uintptr) (uintptr, syscall.Errno) {
 	if pid, _, errno := syscall.RawSyscall6(unix.SYS_CLONE, 0, 0, 0, 0, 0, 0); pid != 0 || errno != 0 {
 		return pid, errno
 	}
+
 	syscall.RawSyscall6(unix.SYS_PRCTL, unix.PR_SET_PDEATHSIG, uintptr(unix.SIGKILL), 0, 0, 0, 0)
 	for {
 		if now, _, _ := syscall.RawSyscall6(unix.SYS_GETPPID, 0, 0, 0, 0, 0, 0); now != parent {
@@ -87,10 +89,12 @@ func (w witness) forkExec(path string, argv []string, attr *syscall.ProcAttr) (i
 	if w == 0 {
 		return syscall.ForkExec(path, argv, attr)
 	}
+
 	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM, 0)
 	if err != nil {
 		return 0, err
 	}
+
 	unix.CloseOnExec(fds[0])
 	socket := os.NewFile(uintptr(fds[0]), "command")
 	defer socket.Close()
@@ -101,6 +105,7 @@ func (w witness) forkExec(path string, argv []string, attr *syscall.ProcAttr) (i
 	if err != nil {
 		return 0, err
 	}
+
 	unix.Setpgid(int(w), pid)
 	frame{}.writeTo(socket)
 	if failure, err := readFrame(socket); err == nil { // a successful exec closes the socket

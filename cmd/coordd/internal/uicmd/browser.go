@@ -17,6 +17,7 @@ func openBrowser(link string) (cleanUp func(), err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	cleanUp = func() { os.Remove(file.Name()) }
 
 	const redirect = `<!doctype html><title>coordd</title><meta http-equiv="refresh" content="0; url=%s">`
@@ -37,6 +38,7 @@ func openBrowser(link string) (cleanUp func(), err error) {
 		cleanUp()
 		return nil, err
 	}
+
 	go cmd.Wait()
 
 	return cleanUp, nil

@@ -26,6 +26,7 @@ func newPage(conn *transport.Conn) (*page, error) {
 		}
 		return &coorddv1.StatusResponse{Cluster: cluster, Verdict: health.Assess(cluster)}, nil
 	}
+
 	service := server.NewService(server.ServiceConfig{Backend: conn, Status: status})
 
 	handler, err := gateway.NewReadOnlyHandler(gateway.Config{

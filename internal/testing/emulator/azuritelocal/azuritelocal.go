@@ -44,9 +44,11 @@ func start() (*localstore.Process, error) {
 	if err := errors.Join(err1, err2); err != nil {
 		return nil, err
 	}
+
 	cmd := exec.Command(node, program,
 		"--blobHost", "127.0.0.1", "--blobPort", "0", "--inMemoryPersistence",
 		"--silent", "--disableTelemetry", "--skipApiVersionCheck")
+
 	cmd.Dir = os.TempDir()
 	return localstore.Launch(localstore.Program{
 		Command: cmd, Ready: localstore.AddressAfter("successfully listens on "),

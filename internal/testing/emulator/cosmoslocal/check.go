@@ -40,12 +40,14 @@ func (p *probe) send(
 	if err != nil {
 		return 0, nil, err
 	}
+
 	r.Header.Set("Content-Type", "application/json")
 	r.Header.Set("X-Ms-Version", "2020-11-05")
 	r.Header.Set("X-Ms-Documentdb-Partitionkey", fmt.Sprintf("[%q]", partition))
 	for _, h := range header {
 		r.Header.Set(h, "True")
 	}
+
 	resp, err := p.client.Do(r)
 	if err != nil {
 		return 0, nil, err
@@ -79,9 +81,11 @@ func (p *probe) batch() error {
 	if err != nil {
 		return fmt.Errorf("send batch: %w", err)
 	}
+
 	var results []struct {
 		StatusCode int `json:"statusCode"`
 	}
+
 	_ = json.Unmarshal(payload, &results) // a malformed response fails the comparison below
 	var got []int
 	for _, r := range results {
@@ -107,6 +111,7 @@ func (p *probe) condition() error {
 			return fmt.Errorf("create a document: got %d %s, %v", status, payload, err)
 		}
 	}
+
 	const patch = `{"condition":"FROM c WHERE c.someField <= 50","operations":[{"op":"set","path":"/patched","value":true}]}`
 	for partition, want := range map[string]int{"high": http.StatusPreconditionFailed, "low": http.StatusOK} {
 		if status, _, err := p.send(http.MethodPatch, p.documents+"/same", partition, patch); err != nil ||

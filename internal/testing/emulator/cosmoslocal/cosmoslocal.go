@@ -45,6 +45,7 @@ func start() (*localstore.Process, error) {
 	if err := errors.Join(err1, err2); err != nil {
 		return nil, err
 	}
+
 	cmd := exec.Command(node, "-")
 	cmd.Env, cmd.Stdin = append(os.Environ(), "NODE_PATH="+modules), strings.NewReader(program)
 	p, err := localstore.Launch(localstore.Program{Command: cmd, Ready: localstore.AddressAfter("listening ")})

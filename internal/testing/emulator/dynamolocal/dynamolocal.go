@@ -43,6 +43,7 @@ func start() (*localstore.Process, error) {
 			"internal/testing/emulator/dynamolocal/pin.txt: got %q, want a package, its version and a SHA-256", pin,
 		)
 	}
+
 	jar, err1 := localstore.Dependency(filepath.Join("dynamodb-local-"+fields[2][:16], "DynamoDBLocal.jar"))
 	java, err2 := localstore.LookPath("java")
 	if err := errors.Join(err1, err2); err != nil {

@@ -57,6 +57,7 @@ func (t *Table) call(operation string, body io.Reader) (any, *apiError) {
 		return nil, newError("ResourceNotFoundException", "Requested resource not found: Table: %s not found",
 			in.TableName)
 	}
+
 	switch operation {
 	case "GetItem":
 		return t.getItem(in)
@@ -123,14 +124,17 @@ func (t *Table) putItem(in input) (any, *apiError) {
 	if in.Item.key() == "" {
 		return nil, invalid("the item has no %s string attribute", Key)
 	}
+
 	cond, err := in.condition(in.ConditionExpression)
 	if err != nil {
 		return nil, err
 	}
+
 	old, done := t.putIf(in.Item, cond)
 	if done {
 		return object{}, nil
 	}
+
 	failed := newError("ConditionalCheckFailedException", "The conditional request failed")
 	if in.ReturnValuesOnConditionCheckFailure == "ALL_OLD" {
 		failed.Item = old
@@ -145,6 +149,7 @@ func (in *input) condition(expression string) (cond func(Item) bool, err *apiErr
 		b, errB := in.condition(right)
 		return func(old Item) bool { return a(old) && b(old) }, cmp.Or(errA, errB)
 	}
+
 	for placeholder, name := range in.ExpressionAttributeNames {
 		switch expression {
 		case "attribute_not_exists(" + placeholder + ")":

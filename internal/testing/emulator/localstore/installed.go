@@ -28,6 +28,7 @@ func Dependency(name string) (string, error) {
 		}
 		dir = filepath.Join(cache, "coordd")
 	}
+
 	path := filepath.Join(dir, name)
 	if _, err := os.Stat(path); err != nil {
 		return "", fmt.Errorf("%s not found: %w", path, ErrMissing)

@@ -82,8 +82,10 @@ func Launch(program Program) (*Process, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	os.Remove(log.Name()) // the file lives until its last descriptor is closed
-	cmd.Stdout, cmd.Stderr = log, log
+	cmd.Stdout = log
+	cmd.Stderr = log
 	setProcAttr(cmd)
 	p := &Process{program: program, log: log, exited: make(chan struct{})}
 	started := make(chan error)

@@ -68,6 +68,7 @@ func start(
 	if err != nil {
 		return nil, err
 	}
+
 	// os.TempDir may be inaccessible to the account, or too long for a 107-byte socket path.
 	dir, err := os.MkdirTemp("/tmp", "coordd-db-")
 	if err != nil {
@@ -79,6 +80,7 @@ func start(
 	if err == nil {
 		err = prepare(dir, cred)
 	}
+
 	var p *localstore.Process
 	if err == nil {
 		p, err = localstore.LaunchAt(func(port int) localstore.Program { return serve(dir, cred, port) })
@@ -87,6 +89,7 @@ func start(
 		os.RemoveAll(dir)
 		return nil, err
 	}
+
 	p.OnStop = func() { os.RemoveAll(dir) }
 	return p, nil
 }

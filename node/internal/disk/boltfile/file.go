@@ -95,14 +95,17 @@ func Create(path string) error {
 	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	temp := path + ".new"
 	if err := os.RemoveAll(temp); err != nil {
 		return err
 	}
+
 	db, err := bbolt.Open(temp, 0o600, Options())
 	if err != nil {
 		return err
 	}
+
 	err = db.Update(func(tx *bbolt.Tx) error {
 		b, err := tx.CreateBucket([]byte(format + rand.Text()))
 		if err != nil {

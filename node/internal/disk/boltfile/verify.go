@@ -105,9 +105,11 @@ func inspect(path string, visit func(v *verifier, name string, bucket []byte)) (
 	// because its content lies within one disk sector.
 	v := verifier{file: file, visited: map[uint64]bool{}}
 	older := v.readMeta(0)
-	if v.meta = v.readMeta(older.pageSize); v.txID < older.txID {
+	v.meta = v.readMeta(older.pageSize)
+	if v.txID < older.txID {
 		v.meta, older = older, v.meta
 	}
+
 	require(v.txID == older.txID+1, "a meta page is stale")
 	v.read(v.pages*v.pageSize-1, 1) // detects truncation
 
@@ -123,6 +125,7 @@ func inspect(path string, visit func(v *verifier, name string, bucket []byte)) (
 		visit(&v, string(name), bucket)
 		previous = name
 	}
+
 	require(len(id) > 0, unknownFormat)
 	// The last commit of a killed process may not be durable yet.
 	return identity.FileVersion{ID: string(id), Commits: v.txID}, file.Sync()
@@ -137,7 +140,8 @@ func (v *verifier) read(offset, size uint64) []byte {
 }
 
 func (v *verifier) readMeta(offset uint64) meta {
-	b, sum := v.read(offset+headerSize, metaSize), fnv.New64a()
+	b := v.read(offset+headerSize, metaSize)
+	sum := fnv.New64a()
 	sum.Write(b[:56])
 	require(sum.Sum64() == u64(b[56:]), "checksum mismatch in a meta page")
 	return meta{pageSize: u32(b[8:]), root: u64(b[16:]), pages: u64(b[40:]), txID: u64(b[48:])}
@@ -169,7 +173,8 @@ func (v *verifier) walkBucket(bucket []byte, visit func(key, value []byte)) {
 
 // walk verifies the tree below a page and returns its first key.
 func (v *verifier) walk(page []byte, visit func(key, value []byte)) (first []byte) {
-	kind, count := u16(page[8:]), u16(page[10:])
+	kind := u16(page[8:])
+	count := u16(page[10:])
 	require((kind == leafPage || kind == branchPage && count > 0) && headerSize+count*elementSize <= uint64(len(page)),
 		"invalid page header")
 	for i := range count {
@@ -193,7 +198,8 @@ func (v *verifier) walk(page []byte, visit func(key, value []byte)) (first []byt
 }
 
 func leafElement(b []byte) (flags uint64, key, value []byte) {
-	offset, keySize := u32(b[4:]), u32(b[8:])
+	offset := u32(b[4:])
+	keySize := u32(b[8:])
 	return u32(b), slice(b, offset, keySize), slice(b, offset+keySize, u32(b[12:]))
 }
 

@@ -74,6 +74,7 @@ func (s *logStore) verify() error {
 			newest = t
 		}
 	}
+
 	for _, key := range keys[logBucket] {
 		if len(key) != 8 {
 			return boltfile.Corrupt(s.path, errors.New("invalid log index"))
@@ -85,6 +86,7 @@ func (s *logStore) verify() error {
 		}
 		add(recordID{index: index}, t)
 	}
+
 	for _, key := range keys[stableBucket] {
 		value, t, err := s.value(key)
 		if err != nil {
@@ -92,7 +94,8 @@ func (s *logStore) verify() error {
 		}
 		if bytes.Equal(key, intentKey) && t.commit < commit { // the announced commit happened
 			deleted, _ := binary.Uvarint(value)
-			t.commit, t.sum = t.commit+1, t.sum-deleted
+			t.commit = t.commit + 1
+			t.sum = t.sum - deleted
 		}
 		add(recordID{key: string(key)}, t)
 	}

@@ -105,6 +105,7 @@ func (l *ledger) intent(deleted []uint64) []byte {
 		delete(l.checksums, id)
 	}
 	stored := l.set(intentKey, binary.AppendUvarint(nil, sum))
-	l.commit, l.sum = l.commit+1, l.sum-sum
+	l.commit = l.commit + 1
+	l.sum = l.sum - sum
 	return stored
 }

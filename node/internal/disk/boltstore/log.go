@@ -37,10 +37,12 @@ func (s *logStore) bound(get func() (uint64, error), pick func([]uint64) uint64)
 	if s.failed != nil {
 		return 0, s.failed
 	}
+
 	var want uint64
 	if all := s.ledger.indexes(0, math.MaxUint64); len(all) > 0 {
 		want = pick(all)
 	}
+
 	err = boltfile.Guard(s.path, func() error { index, err = get(); return err })
 	if err == nil && index != want {
 		return 0, boltfile.Corrupt(s.path, fmt.Errorf("found entry %d instead of %d", index, want))

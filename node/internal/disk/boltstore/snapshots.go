@@ -73,10 +73,12 @@ func (s *snapshotStore) index(id string) int {
 func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	i, path := s.index(id), filepath.Join(s.dir, id)
+	i := s.index(id)
+	path := filepath.Join(s.dir, id)
 	if i < 0 {
 		return nil, nil, fmt.Errorf("snapshot %s was replaced by a newer one", id)
 	}
+
 	content, err := os.ReadFile(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -112,6 +114,7 @@ func (s *snapshotStore) add(meta raft.SnapshotMeta, content []byte) error {
 	if err := s.log.Set(snapshotsKey, list); err != nil {
 		return err
 	}
+
 	s.kept = kept
 	files, _ := os.ReadDir(s.dir) // the next snapshot retries a failed cleanup
 	for _, f := range files {

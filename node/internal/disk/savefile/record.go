@@ -36,10 +36,12 @@ func decode(key, value []byte) (Record, error) {
 	if err := checkVersion(key, value); err != nil {
 		return Record{}, err
 	}
+
 	k, rest, err := checkpointsync.ReadKey(key)
 	if err != nil || len(rest) > 0 {
 		return fail("invalid key")
 	}
+
 	s, rest, err := checkpointsync.ReadState(value[1:], unlimited)
 	switch {
 	case err != nil:

@@ -31,6 +31,7 @@ func writeEntry(tx *boltfile.Tx, e topicsync.Entry, now time.Time) error {
 		value := binary.AppendUvarint([]byte{version}, uint64(max(now.Add(-e.Age).UnixMilli(), 0)))
 		return tx.Put(end, topicsync.AppendMessage(value, e.Message))
 	}
+
 	header := headerKey(e.Topic)
 	for key, _ := tx.Seek(header); key != nil && bytes.Compare(key, end) < 0; key, _ = after(tx, key) {
 		if err := tx.Delete(key); err != nil {
@@ -48,6 +49,7 @@ func decodeEntry(key, value []byte, now time.Time) (e topicsync.Entry, err error
 	if err := checkVersion(key, value); err != nil {
 		return e, err
 	}
+
 	k := binenc.NewReader(key[len(ownerKey):], topicsync.ErrMalformed)
 	v := binenc.NewReader(value[1:], topicsync.ErrMalformed)
 	e.Topic = k.String("topic", topics.MaxTopic)

@@ -27,6 +27,7 @@ func (g *Watchdog) Run(f func() error) error {
 		}()
 		err = f()
 	}()
+
 	<-done
 	return err
 }

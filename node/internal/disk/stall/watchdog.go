@@ -88,6 +88,7 @@ func (g *Watchdog) do(w write, store func() error) error {
 		return g.err
 	case g.sem <- struct{}{}:
 	}
+
 	g.start.Do(func() { go g.work() })
 	g.writes <- store
 	if completed, err := Await(g.done, g.limit); !completed || err != nil {
@@ -95,6 +96,7 @@ func (g *Watchdog) do(w write, store func() error) error {
 		go g.onFatal(g.err) // it could hang if it logs to the same disk
 		return g.err
 	}
+
 	<-g.sem
 	return nil
 }
@@ -129,13 +131,15 @@ func await(done <-chan error, limit time.Duration, yield func()) (completed bool
 		case err := <-done:
 			return true, err
 		case due := <-tick.C:
-			if yield(); time.Since(due) > step/4 {
+			yield()
+			if time.Since(due) > step/4 {
 				left--
 			} else {
 				left -= starvedFactor
 			}
 		}
 	}
+
 	select {
 	case err := <-done:
 		return true, err
@@ -146,7 +150,8 @@ func await(done <-chan error, limit time.Duration, yield func()) (completed bool
 
 // end runs only once, because its caller holds sem and never releases it.
 func (g *Watchdog) end(w write, err error) {
-	g.fatal, g.err = w, err
+	g.fatal = w
+	g.err = err
 	close(g.ended)
 	close(g.writes)
 }

@@ -35,6 +35,7 @@ func sleep(ctx context.Context, n int, shortest, longest time.Duration, last err
 		}
 		return fmt.Errorf("%w: %w", guard.ErrNotSent, context.Cause(ctx))
 	}
+
 	select {
 	case <-time.After(retry.FullJitter(n, shortest, longest)):
 		return nil

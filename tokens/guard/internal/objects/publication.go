@@ -34,6 +34,7 @@ func Publish(
 	if err := d.Claim(ctx, key); err != nil {
 		return err
 	}
+
 	for _, f := range list {
 		if err := upload(ctx, f.Object, files[f.Name]); err != nil {
 			return fmt.Errorf("publish %q: upload file %q: %w", key, f.Name, err)
@@ -48,6 +49,7 @@ func List(key string, files map[string]io.ReadSeeker) ([]guard.File, error) {
 	if len(files) > maxFiles {
 		return nil, guard.Invalidf("number of files", len(files), "at most %d", maxFiles)
 	}
+
 	prefix := DataPrefix(key) + rand.Text() + "/"
 	list := make([]guard.File, 0, len(files))
 	for _, name := range slices.Sorted(maps.Keys(files)) {

@@ -43,18 +43,23 @@ func (c *conn) Read(b []byte) (int, error) {
 		if timeout, ok := err.(net.Error); k == 0 && ok && timeout.Timeout() || c.deliverable() {
 			return k, err
 		}
-		c.held, c.heldErr = append(c.held[:0], b[:k]...), err
+		c.held = append(c.held[:0], b[:k]...)
+		c.heldErr = err
 	}
+
 	err := c.await(&c.readDeadline, func() bool { return !c.blocked() })
 	if err != nil {
 		return 0, err
 	}
+
 	k := copy(b, c.held)
 	c.held = c.held[k:]
 	if len(c.held) > 0 {
 		return k, nil
 	}
-	err, c.heldErr = c.heldErr, nil
+
+	err = c.heldErr
+	c.heldErr = nil
 	return k, err
 }
 
@@ -64,7 +69,8 @@ func (c *conn) Write(b []byte) (n int, err error) {
 	defer c.writeMu.Unlock()
 	blocked := false
 	err = c.await(&c.writeDeadline, func() bool {
-		if blocked = c.blocked(); !blocked {
+		blocked = c.blocked()
+		if !blocked {
 			return true
 		}
 		k := min(len(b)-n, sendBuffer-len(c.unsent))
@@ -78,6 +84,7 @@ func (c *conn) Write(b []byte) (n int, err error) {
 	if err != nil || blocked {
 		return n, err
 	}
+
 	k, err := c.Conn.Write(b[n:])
 	return n + k, err
 }
@@ -86,7 +93,8 @@ func (c *conn) Write(b []byte) (n int, err error) {
 func (c *conn) flush() error {
 	n := c.host.n
 	n.mu.Lock()
-	data, deadline := c.unsent, c.writeDeadline
+	data := c.unsent
+	deadline := c.writeDeadline
 	c.unsent = nil
 	n.mu.Unlock()
 	if len(data) == 0 {

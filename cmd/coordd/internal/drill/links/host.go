@@ -26,12 +26,14 @@ func (h *Host) Listen(ctx context.Context, address string) (net.Listener, error)
 	if err != nil {
 		return nil, err
 	}
+
 	h.n.mu.Lock()
 	defer h.n.mu.Unlock()
 	if h.dead {
 		_ = inner.Close()
 		return nil, errKilled
 	}
+
 	l := &listener{Listener: inner, host: h}
 	h.listeners[l] = struct{}{}
 	h.n.hostByAddr[inner.Addr().String()] = h.name
@@ -40,7 +42,8 @@ func (h *Host) Listen(ctx context.Context, address string) (net.Listener, error)
 
 // Dial connects to an address. On a cut link it blocks until the link is healed or ctx ends.
 func (h *Host) Dial(ctx context.Context, address string) (net.Conn, error) {
-	n, to := h.n, ""
+	n := h.n
+	to := ""
 	never := func() time.Time { return time.Time{} }
 	err := n.await(ctx, never, func() (bool, error) {
 		if h.dead {
@@ -52,6 +55,7 @@ func (h *Host) Dial(ctx context.Context, address string) (net.Conn, error) {
 	if err != nil {
 		return nil, &net.OpError{Op: "dial", Net: "tcp", Err: err}
 	}
+
 	inner, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 	if err != nil {
 		return nil, err

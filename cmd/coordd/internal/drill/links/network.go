@@ -135,16 +135,19 @@ func (n *Network) Kill(name string) {
 	if h == nil {
 		return
 	}
+
 	delete(n.hosts, name)
 	h.dead = true
 	for l := range h.listeners {
 		_ = l.Listener.Close()
 	}
+
 	for c := range n.conns {
 		if c.host == h {
 			c.reset()
 		}
 	}
+
 	n.notify()
 }
 
@@ -211,7 +214,8 @@ func (n *Network) await(ctx context.Context, deadline func() time.Time, ready fu
 	for {
 		n.mu.Lock()
 		done, err := ready()
-		at, changed := deadline(), n.changed
+		at := deadline()
+		changed := n.changed
 		n.mu.Unlock()
 		if done || err != nil {
 			return err

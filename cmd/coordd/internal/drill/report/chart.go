@@ -82,7 +82,9 @@ type builder struct {
 // newChart lays out the timeline of one round. drillNo and round make its ID unique.
 func newChart(drillNo, round int, title string, r drill.Result) chart {
 	b := &builder{r: r, y: top, names: map[string]string{}}
-	b.ID, b.Title, b.Width = fmt.Sprintf("d%dr%d", drillNo, round), title, width
+	b.ID = fmt.Sprintf("d%dr%d", drillNo, round)
+	b.Title = title
+	b.Width = width
 	b.About = describe(r)
 	b.addLane("faults", "", r.Timeline.Faults)
 	b.addLane("authority", "", r.Timeline.Authority)
@@ -91,10 +93,12 @@ func newChart(drillNo, round int, title string, r drill.Result) chart {
 	for _, n := range r.Timeline.Nodes {
 		b.addLane(n.Name, n.Site, n.Spans)
 	}
+
 	b.y += blockGap
 	for _, h := range r.Timeline.Holders {
 		b.addHolder(h)
 	}
+
 	b.Plot = box{left, top, width - left - right, b.y - top}
 	b.Height = int(b.y) + 6
 	b.scale()
@@ -164,6 +168,7 @@ func (b *builder) addHolder(h drill.Lane) {
 		}
 		l.Bars = append(l.Bars, held)
 	}
+
 	for _, m := range h.RejectedWrites {
 		l.RejectedWrites = append(l.RejectedWrites, cross{
 			X: b.x(m.AtMS), Y: b.y - rowHeight/2 - float64(rowHeight-barHeight)/4,
@@ -171,6 +176,7 @@ func (b *builder) addHolder(h drill.Lane) {
 				seconds(m.AtMS), m.Name, m.Token, m.Fence),
 		})
 	}
+
 	b.Lanes = append(b.Lanes, l)
 }
 
@@ -235,13 +241,16 @@ func (b *builder) color(name string) string {
 func (b *builder) scale() {
 	step := int64(1000)
 	for _, s := range []int64{1000, 2000, 5000, 10_000, 20_000, 60_000} {
-		if step = s; b.r.TookMS/s <= 12 {
+		step = s
+		if b.r.TookMS/s <= 12 {
 			break
 		}
 	}
+
 	for ms := int64(0); ms <= b.r.TookMS; ms += step {
 		b.Ticks = append(b.Ticks, tick{b.x(ms), fmt.Sprintf("%ds", ms/1000)})
 	}
+
 	for _, p := range b.r.Phases {
 		b.Phases = append(b.Phases, tick{b.x(p.FromMS), fit(p.Name, b.x(p.ToMS)-b.x(p.FromMS))})
 	}

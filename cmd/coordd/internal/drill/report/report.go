@@ -39,6 +39,7 @@ func Write(w io.Writer, head Header, drills []drill.Summary) error {
 			failed++
 		}
 	}
+
 	err := page().Execute(w, struct {
 		Header
 		Drills []drill.Summary

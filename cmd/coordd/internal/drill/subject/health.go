@@ -33,10 +33,12 @@ func (s *healthStore) Health() arbiter.Health {
 	s.subject.mu.Lock()
 	defer s.subject.mu.Unlock()
 	if s.subject.fault == Cut {
-		h.Reachable, h.Err = false, errCut
+		h.Reachable = false
+		h.Err = errCut
 		h.Stores = slices.Clone(h.Stores)
 		for i := range h.Stores {
-			h.Stores[i].Reachable, h.Stores[i].Err = false, errCut
+			h.Stores[i].Reachable = false
+			h.Stores[i].Err = errCut
 		}
 	}
 	return h

@@ -78,7 +78,8 @@ func (s *Service) Start(ctx context.Context) error {
 
 // watch fails the service if the current node stops for any reason other than Restart or Close.
 func (s *Service) watch() {
-	n, replaced := s.subject.Node(), make(chan struct{})
+	n := s.subject.Node()
+	replaced := make(chan struct{})
 	s.mu.Lock()
 	s.replaced = replaced
 	s.mu.Unlock()
@@ -142,6 +143,7 @@ func (s *Service) Close(ctx context.Context) error {
 		s.links.Close()
 		closed <- err
 	}()
+
 	select {
 	case err := <-closed:
 		return err
@@ -173,12 +175,14 @@ func (s *Service) Inject(ctx context.Context, req *drillv1.InjectRequest) (*dril
 	if err := validateInject(req); err != nil {
 		return nil, err
 	}
+
 	s.exemptCaller(ctx)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.ctx.Err() != nil {
 		return nil, &leases.UnavailableError{Reason: s.config.Name + " is stopping"}
 	}
+
 	s.setFaults(req)
 	if s.expiry != nil {
 		s.expiry.Stop()
@@ -198,11 +202,13 @@ func validateInject(req *drillv1.InjectRequest) error {
 	if n := len(req.GetCut()); n > maxCut {
 		return leases.Invalidf("cut", fmt.Sprintf("%d addresses", n), "at most %d addresses", maxCut)
 	}
+
 	for _, a := range req.GetCut() {
 		if _, _, err := net.SplitHostPort(a); err != nil {
 			return leases.Invalidf("cut", fmt.Sprintf("%.80s", a), "host:port")
 		}
 	}
+
 	fault := ArbiterFault(req.GetArbiter())
 	if fault < NoFault || fault > Throttled {
 		return leases.Invalidf("arbiter", req.GetArbiter().String(), "an arbiter fault that this version supports")
@@ -220,14 +226,19 @@ func millis(ms uint32) time.Duration { return time.Duration(ms) * time.Milliseco
 
 // setFaults requires mu. A nil request clears the faults.
 func (s *Service) setFaults(req *drillv1.InjectRequest) {
-	isolated, cut, fault, store := req.GetIsolate(), req.GetCut(), ArbiterFault(req.GetArbiter()), req.GetCutStore()
+	isolated := req.GetIsolate()
+	cut := req.GetCut()
+	fault := ArbiterFault(req.GetArbiter())
+	store := req.GetCutStore()
 	if a, ok := s.config.Arbiter.(*Arbiter); ok {
 		a.Cut(store)
 	}
+
 	var hosts []string
 	if isolated {
 		hosts = []string{s.config.Name}
 	}
+
 	s.generation++
 	s.links.Replace(hosts, []string{s.config.Name}, cut)
 	s.subject.SetArbiterFault(fault)
@@ -262,12 +273,14 @@ func (s *Service) Restart(ctx context.Context, req *drillv1.RestartRequest) (*dr
 	if down > MaxFault {
 		return nil, leases.Invalidf("down", down.String(), "at most %v", MaxFault)
 	}
+
 	s.exemptCaller(ctx)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.restarting || s.ctx.Err() != nil {
 		return nil, &leases.UnavailableError{Reason: s.config.Name + " is restarting or stopping"}
 	}
+
 	s.restarting = true
 	close(s.replaced)
 	s.log.Warn("DRILL: killing and restarting this node", "downtime", down)
@@ -280,12 +293,14 @@ func (s *Service) restart(down time.Duration) {
 	if s.wait(responseDelay) != nil {
 		return
 	}
+
 	s.subject.Kill()
 	ended := s.wait(down)
 	s.subject.Wait()
 	if ended != nil {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(s.ctx, startTimeout)
 	defer cancel()
 	if err := s.subject.Start(ctx); err != nil {
@@ -294,6 +309,7 @@ func (s *Service) restart(down time.Duration) {
 		}
 		return
 	}
+
 	s.watch()
 	s.mu.Lock()
 	defer s.mu.Unlock()

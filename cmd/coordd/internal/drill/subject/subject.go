@@ -66,11 +66,13 @@ func New(config node.Config, net *links.Network, rng *rand.Rand) *Subject {
 func (s *Subject) Start(ctx context.Context) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	config, store := s.config, faulty.New(s.store)
+	config := s.config
+	store := faulty.New(s.store)
 	config.Network = s.links.Host(config.Name)
 	if s.store != nil {
 		config.Arbiter = s.withHealth(store)
 	}
+
 	store.SetPlan(s.plan())
 	n, err := node.New(config)
 	if err != nil {
@@ -79,7 +81,9 @@ func (s *Subject) Start(ctx context.Context) error {
 	if err := n.Start(ctx); err != nil {
 		return err
 	}
-	s.node, s.faulty = n, store
+
+	s.node = n
+	s.faulty = store
 	if config.Advertise == "" {
 		s.config.Listen = n.Address()
 	}

@@ -44,6 +44,7 @@ func New(t testing.TB, endpoint, name, sort string) *Table {
 			return aws.Credentials{AccessKeyID: "local", SecretAccessKey: "local"}, nil
 		}),
 	})}
+
 	in := &sdk.CreateTableInput{
 		TableName: &name, BillingMode: types.BillingModePayPerRequest,
 		KeySchema: []types.KeySchemaElement{
@@ -95,6 +96,7 @@ func (l *Table) Acquire(lock, session string, now, until time.Time) (token uint6
 	if err != nil {
 		l.t.Fatal(err)
 	}
+
 	_, err = l.client.PutItem(l.t.Context(), &sdk.PutItemInput{
 		TableName: &l.Name,
 		Item: Item{
@@ -131,6 +133,7 @@ func (l *Table) Content() string {
 			items = append(items, string(b))
 		}
 	}
+
 	slices.Sort(items)
 	b, _ := json.Marshal(items)
 	return string(b)
