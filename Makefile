@@ -25,12 +25,12 @@ PROCESSES := ./cmd/coordd/internal/e2e
 # Only this test has members with the race detector. In the others, it would just slow the proxies.
 RACE_PROCESSES := ^TestLeasesSurviveTheirLeader$$
 GUARDS := ./tokens/guard/...
-SCENARIOS := ./tests/nodetest
+SCENARIOS := ./internal/testing/nodetest
 # Scenarios are slow with the race detector, so CI runs those with the most concurrency.
 # A process then uses only one core, so two run at once.
 RACE_SCENARIOS := Safe EveryAuthorityChange|JobsSurviveSiteLoss|RollingRestart|TopicDelivers|WatchDelivers
 # These only compute, or use virtual time.
-VIRTUAL := ./arbiter/replicated ./internal/protocol/... ./internal/state/... ./tests/sim ./vclock/...
+VIRTUAL := ./arbiter/replicated ./internal/protocol/... ./internal/state/... ./internal/testing/sim ./vclock/...
 # The race detector has nothing to check in these.
 NO_RACE := ./tests/arch ./tests/deploytest
 OTHERS = $(filter-out $(shell go list $(REALTIME) $(PROCESSES) $(GUARDS) $(SCENARIOS) $(VIRTUAL) $(NO_RACE)),$(shell go list ./...))
@@ -195,7 +195,7 @@ test-full:
 
 .PHONY: sim
 sim: ## run the protocol simulator, for example SEEDS=1-20000
-	$(STEP) 'simulator, seeds $(SEEDS)' env COORDD_SIM_SEEDS=$(if $(findstring -,$(SEEDS)),$(SEEDS),1-$(SEEDS)) $(GOTEST) -v -count=1 -timeout 24h -run '^TestSeeds$$' ./tests/sim
+	$(STEP) 'simulator, seeds $(SEEDS)' env COORDD_SIM_SEEDS=$(if $(findstring -,$(SEEDS)),$(SEEDS),1-$(SEEDS)) $(GOTEST) -v -count=1 -timeout 24h -run '^TestSeeds$$' ./internal/testing/sim
 
 .PHONY: fuzz
 fuzz: ## run every fuzz target for FUZZTIME

@@ -251,11 +251,15 @@ func (e *ExhaustedError) NextStep() string {
 // Is matches ErrExhausted.
 func (e *ExhaustedError) Is(target error) bool { return target == ErrExhausted }
 
+// ResourceClients is the Resource of an ExhaustedError for the number of clients. Its text is part of the
+// gRPC and HTTP APIs.
+const ResourceClients = "connected clients"
+
 // IsClientLimit reports whether err refuses a new client because the cluster, or the client's policy rule, has
 // too many. Such a client should retry less often than a holder renews.
 func IsClientLimit(err error) bool {
 	e, ok := errors.AsType[*ExhaustedError](err)
-	return ok && e.Resource == QuotaClients
+	return ok && e.Resource == ResourceClients
 }
 
 // MemoryFlag returns ExhaustedError.Flag for a flag whose default a memory limit may have lowered to limit.

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
@@ -31,7 +32,7 @@ func TestQuotaCountsTheClientsOfAllMembers(t *testing.T) {
 	must(s.dial(s.cert("job"), serving(t, s.nodes)).TryAcquire(timeout(t), "job"))
 	eventually(t, "the follower counts the leader's client against the rule", func() bool {
 		u := s.follower().Status().FullestQuota
-		return u.Resource == leases.QuotaClients && u.Used == 1 && u.Limit == 1
+		return u.Resource == quotas.Clients && u.Used == 1 && u.Limit == 1
 	})
 }
 
@@ -47,7 +48,7 @@ func TestFullClusterRefusesOnlyNewClients(t *testing.T) {
 	must(holder.TryAcquire(ctx, "first"))
 	eventually(t, "the follower counts the leader's client", func() bool {
 		u := follower.Status().FullestQuota
-		return u.Resource == leases.QuotaClients && u.Used == 1
+		return u.Resource == quotas.Clients && u.Used == 1
 	})
 	_, err := s.dial(creds, follower).TryAcquire(ctx, "second")
 	if !errors.Is(err, leases.ErrExhausted) || !strings.Contains(err.Error(), "--max-clients") {

@@ -28,6 +28,8 @@ import (
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/pki"
+	"github.com/coordd/coordd/internal/protocol/quotas"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/testing/oidctest"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
@@ -35,7 +37,6 @@ import (
 	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
 )
@@ -505,8 +506,8 @@ func TestQuotasLeaveRoomForOtherRules(t *testing.T) {
 		return must(api.Status(ctx, &coorddv1.StatusRequest{Verdict: true})).Verdict.String()
 	}
 	for _, c := range []struct{ format, resource, otherName string }{
-		{"tenant/%d", leases.QuotaShardBytes, "billing"},
-		{"@team%d/x", leases.QuotaDomains, "@jobs/1"},
+		{"tenant/%d", quotas.ShardBytes, "billing"},
+		{"@team%d/x", quotas.Domains, "@jobs/1"},
 	} {
 		var held []*client.Lease
 		var err error

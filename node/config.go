@@ -23,6 +23,7 @@ import (
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
@@ -30,7 +31,6 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
-	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/topics"
 )

@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -20,7 +21,6 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 // domainCluster implements domains.Cluster.

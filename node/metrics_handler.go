@@ -8,8 +8,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	dto "github.com/prometheus/client_model/go"
 
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/server"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 // metricsHandler serves the metrics of g, without those of the jobs that the caller may not read.

@@ -5,6 +5,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
@@ -271,7 +272,7 @@ func (p *parts) newRunStore(e *env) *runstore.Store {
 		},
 		Retention: e.cfg.RunRetention, Now: p.timeOfDay.now, Recovery: recovery, Rule: ruleOf,
 		Sites: p.syncMembers.sites,
-		Quota: func(ctx context.Context, lease string) *leases.Quota { return server.CallerOf(ctx).Quota(lease) },
+		Quota: func(ctx context.Context, lease string) *quotas.Quota { return server.CallerOf(ctx).Quota(lease) },
 	})
 }
 

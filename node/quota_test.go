@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -63,18 +64,18 @@ func TestQuotasOfStreamsAndStoredData(t *testing.T) {
 		resource string
 		use      func(u user, i int) error
 	}{
-		{leases.QuotaCheckpointBytes, func(u user, i int) error {
+		{quotas.CheckpointBytes, func(u user, i int) error {
 			return u.post("/v1/checkpoint/put", `{"lease": %q, "token": "%d", "proof": %q, "key": "k%d", `+
 				`"writer": %q, "n": 1, "data": %q}`,
 				u.lease.Name(), uint64(u.lease.Token()), u.lease.Proof().String(), i, leases.NewID().String(), kilobyte)
 		}},
-		{leases.QuotaTopics, func(u user, i int) error {
+		{quotas.Topics, func(u user, i int) error {
 			return u.post("/v1/publish", `{"topic": "%s/%d"}`, u.name, i)
 		}},
-		{leases.QuotaTopicBytes, func(u user, _ int) error {
+		{quotas.TopicBytes, func(u user, _ int) error {
 			return u.post("/v1/publish", `{"topic": "%s/0", "payload": %q}`, u.name, strings.Repeat(kilobyte, 60))
 		}},
-		{leases.QuotaJobs, func(u user, i int) error {
+		{quotas.Jobs, func(u user, i int) error {
 			_, err := u.client.SetSchedule(ctx, fmt.Sprint(u.name, "/", i), must(runs.ParseSchedule("@daily")), time.Now())
 			return err
 		}},
@@ -266,7 +267,7 @@ func TestEveryMemberReportsAFullPartOfADomain(t *testing.T) {
 	for _, n := range s.nodes {
 		eventually(t, "the member reports the quota", func() bool {
 			u := n.Status().FullestQuota
-			return u.Resource == leases.QuotaDomainLeases && u.Rule == "[@jobs/tenant/*]" && u.Ratio() == 1
+			return u.Resource == quotas.DomainLeases && u.Rule == "[@jobs/tenant/*]" && u.Ratio() == 1
 		})
 	}
 	must(0, first.Release(ctx))

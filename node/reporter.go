@@ -15,8 +15,10 @@ import (
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/table"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/leases"
@@ -26,7 +28,6 @@ import (
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/node/internal/statesync"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 // reporter builds the node's status.
@@ -155,18 +156,18 @@ func (rp *reporter) status() Status {
 }
 
 // quotaUse lists the use of shared resources. le may be nil.
-func (rp *reporter) quotaUse(le *lessor.Lessor, held []Domain) []leases.QuotaUse {
-	quotas := rp.cfg.Policy.Quotas(auth.Acquire)
-	all := rp.syncer.QuotaUse(quotas, rp.cfg.Policy.Quotas(auth.Publish))
-	all = append(all, rp.gate.Clients.Use(quotas)...)
+func (rp *reporter) quotaUse(le *lessor.Lessor, held []Domain) []quotas.Use {
+	ruleQuotas := rp.cfg.Policy.Quotas(auth.Acquire)
+	all := rp.syncer.QuotaUse(ruleQuotas, rp.cfg.Policy.Quotas(auth.Publish))
+	all = append(all, rp.gate.Clients.Use(ruleQuotas)...)
 	if le != nil {
-		all = append(all, le.QuotaUse(quotas)...)
+		all = append(all, le.QuotaUse(ruleQuotas)...)
 	}
 
-	all = append(all, rp.domains.QuotaUse(quotas)...)
+	all = append(all, rp.domains.QuotaUse(ruleQuotas)...)
 	for _, e := range rp.dir.Reachable() {
 		for _, u := range e.DomainQuotas {
-			all = append(all, leases.QuotaUse{
+			all = append(all, quotas.Use{
 				Rule: u.Rule, Resource: u.Resource, Used: int(u.Used), Limit: int(u.Limit), Flag: u.Flag,
 			})
 		}
@@ -176,13 +177,13 @@ func (rp *reporter) quotaUse(le *lessor.Lessor, held []Domain) []leases.QuotaUse
 		all = append(all, q.Counts()...)
 	}
 
-	for _, q := range quotas {
+	for _, q := range ruleQuotas {
 		all = append(all, rp.runs.QuotaUse(q)...)
 		byMember := map[string]int{}
 		for _, d := range held {
 			if q.Match(d.Name) {
 				byMember[d.Delegate]++
-				all = append(all, q.Use(leases.QuotaDomains, byMember[d.Delegate], rp.cfg.MaxDomains))
+				all = append(all, q.Use(quotas.Domains, byMember[d.Delegate], rp.cfg.MaxDomains))
 			}
 		}
 	}
@@ -193,16 +194,16 @@ func (rp *reporter) quotaUse(le *lessor.Lessor, held []Domain) []leases.QuotaUse
 const maxOtherFullQuotas = 15
 
 // rankQuotas returns the use that is closest to its limit, and the others that are almost full.
-func rankQuotas(all []leases.QuotaUse) (fullest leases.QuotaUse, others []leases.QuotaUse) {
-	almostFull := func(u leases.QuotaUse) bool { return health.AlmostFull(uint64(u.Used), uint64(u.Limit)) }
-	rank := func(u leases.QuotaUse) float64 {
+func rankQuotas(all []quotas.Use) (fullest quotas.Use, others []quotas.Use) {
+	almostFull := func(u quotas.Use) bool { return health.AlmostFull(uint64(u.Used), uint64(u.Limit)) }
+	rank := func(u quotas.Use) float64 {
 		if u.Flag != "" && almostFull(u) {
 			return math.MaxInt32 + u.Ratio() // it concerns every client
 		}
 		return u.Ratio()
 	}
 
-	slices.SortStableFunc(all, func(a, b leases.QuotaUse) int { return cmp.Compare(rank(b), rank(a)) })
+	slices.SortStableFunc(all, func(a, b quotas.Use) int { return cmp.Compare(rank(b), rank(a)) })
 	seen := map[[3]string]bool{} // a rule has one use per shard, domain or member
 	for i, u := range all {
 		key := [3]string{u.Rule, u.Resource, u.Flag}

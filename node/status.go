@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
@@ -39,8 +40,8 @@ type Status struct {
 	Members           []Member
 	Unjoined          []Member              // nodes that reach the arbiter but cannot join; only the leader knows them
 	Domains           []Domain              // sorted by name
-	FullestQuota      leases.QuotaUse       // the one closest to its limit; zero if none is in use
-	OtherFullQuotas   []leases.QuotaUse     // up to 15 further ones that are almost full, fullest first
+	FullestQuota      quotas.Use            // the one closest to its limit; zero if none is in use
+	OtherFullQuotas   []quotas.Use          // up to 15 further ones that are almost full, fullest first
 	Expiring          []ExpiringCertificate // this node's certificate or CA, and the first 16 of all members' clients
 	Authority         *AuthorityStatus      // nil without an arbiter
 	Drills            bool                  // Config.Drills is set
@@ -155,7 +156,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	return p
 }
 
-func quotaProto(u leases.QuotaUse) *coorddv1.QuotaUse {
+func quotaProto(u quotas.Use) *coorddv1.QuotaUse {
 	return &coorddv1.QuotaUse{
 		Rule: u.Rule, Resource: u.Resource, Used: uint64(u.Used), Limit: uint64(u.Limit), Flag: u.Flag,
 	}

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
@@ -106,7 +107,7 @@ func TestBackoffDelaysOnlySessionsAndIsForgotten(t *testing.T) {
 				return true
 			}
 		}
-		full := &leases.ExhaustedError{Resource: leases.QuotaClients, Limit: 1}
+		full := &leases.ExhaustedError{Resource: quotas.Clients, Limit: 1}
 		for i, result := range []error{full, leases.ErrNoQuorum, full, full, leases.ErrNoQuorum} {
 			if !reachesMember(result) {
 				t.Errorf("try %d was delayed", i)
@@ -129,7 +130,7 @@ func TestNewClientLeavesAMemberAtItsOwnLimit(t *testing.T) {
 	for _, domain := range []string{"", "@jobs"} {
 		bubble.Test(t, func(t *testing.T) {
 			f := memnet.New(1)
-			full := func(context.Context) error { return &leases.ExhaustedError{Resource: leases.QuotaClients} }
+			full := func(context.Context) error { return &leases.ExhaustedError{Resource: quotas.Clients} }
 			defer serveOn(t, f.Host("n1"), &backend{open: full})()
 			defer serveOn(t, f.Host("n2"), &backend{})()
 			c := dial(t, transport.DialConfig{

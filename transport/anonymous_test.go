@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/gateway"
 	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/internal/rpc/server"
@@ -26,7 +27,6 @@ import (
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 // costlyStep stands for a computation of 1 ms, and notes whether two ever overlap.

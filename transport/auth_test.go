@@ -18,12 +18,12 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
-	"github.com/coordd/coordd/transport/auth"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/topics"
 )

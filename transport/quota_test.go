@@ -22,6 +22,7 @@ import (
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/internal/testing/bubble"
@@ -31,7 +32,6 @@ import (
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 var tenantLease = leases.Ref{Name: "job", Token: tokens.New(1, 7)}

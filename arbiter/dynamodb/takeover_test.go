@@ -14,12 +14,12 @@ import (
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
+	"github.com/coordd/coordd/internal/testing/nodetest"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
-	"github.com/coordd/coordd/tests/nodetest"
 )
 
 // speed describes the performance of a slowTable.

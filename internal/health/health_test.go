@@ -7,7 +7,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -345,7 +345,7 @@ func TestAlmostFullTotalNamesItsSetting(t *testing.T) {
 
 func TestWaitForTheArbiterNamesTheRule(t *testing.T) {
 	c := cluster(twoClouds, threeStores)
-	c.FullestQuota = &coorddv1.QuotaUse{Rule: "[a*]", Resource: leases.QuotaArbiterWait, Used: 3700, Limit: 1000}
+	c.FullestQuota = &coorddv1.QuotaUse{Rule: "[a*]", Resource: quotas.ArbiterWait, Used: 3700, Limit: 1000}
 	const want = "the arbiter is overloaded, so requests under the policy rule for [a*] wait for 3.7s"
 	if p := Assess(c).Problems; len(p) != 1 || p[0].Cause != want {
 		t.Errorf("got %v, want %q", p, want)

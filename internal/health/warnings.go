@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -32,7 +32,7 @@ func (v view) loadWarnings() (problems problemList) {
 			user = "the cluster"
 		}
 		switch wait := float64(q.Used) / 1000; {
-		case q.Resource != leases.QuotaArbiterWait:
+		case q.Resource != quotas.ArbiterWait:
 			problems.add(fmt.Sprintf("%s uses %d of its %d %s", user, q.Used, q.Limit, q.Resource),
 				"stop the client that causes the load, or raise "+cmp.Or(q.Flag, "the rule's max-percent"))
 		case q.Flag != "":

@@ -30,7 +30,7 @@ const (
 	utilities = "internal/binenc internal/errs internal/hostaddr internal/logqueue internal/retry/... " +
 		"internal/protocol/rules internal/version internal/config/configfile internal/pki/certexpiry"
 	apiTypes = " tokens leases leases/clock leases/runs internal/protocol/timing arbiter vclock vclock/checkpoints " +
-		"vclock/peers vclock/topics "
+		"vclock/peers vclock/topics internal/protocol/quotas "
 	engines = " internal/protocol/authority internal/protocol/fallback internal/protocol/registers " +
 		"internal/protocol/survey internal/state/checkpointsync internal/state/topicsync "
 	dialing = " transport transport/api/coordd/v1 internal/rpc/wire internal/rpc/mux internal/rpc/admission "
@@ -43,8 +43,10 @@ var components = []struct{ packages, mayImport patterns }{
 	{utilities + " tokens leases/clock arbiter vclock internal/state/memsnapshot", ""},
 	{"transport/api/... internal/rpc/api/...", "transport/api/..."},
 	{"tokens/guard/...", "tokens/..."},
-	{"leases/... internal/protocol/table internal/protocol/timing", "tokens leases"},
-	{"internal/protocol/proof internal/rpc/admission", "leases"},
+	{"leases/... internal/protocol/quotas internal/protocol/timing", "tokens leases"},
+	{"internal/protocol/table", "tokens leases internal/protocol/quotas"},
+	{"internal/protocol/proof", "leases"},
+	{"internal/rpc/admission", "leases internal/protocol/quotas"},
 	{"internal/pki", "leases internal/rpc/mux"},
 	{"internal/identity", apiTypes + "internal/protocol/proof"},
 	{
@@ -67,7 +69,10 @@ var components = []struct{ packages, mayImport patterns }{
 		apiTypes + "internal/protocol/table internal/protocol/authority internal/protocol/proof",
 	},
 	{"fsm" + engines, apiTypes + "internal/protocol/proof internal/protocol/table"},
-	{"internal/health", "leases leases/runs arbiter internal/protocol/authority transport/api/coordd/v1"},
+	{
+		"internal/health",
+		"leases leases/runs arbiter internal/protocol/authority internal/protocol/quotas transport/api/coordd/v1",
+	},
 	{dialing, apiTypes + dialing},
 	{"transport/... internal/rpc/...", apiTypes + "transport/... internal/rpc/... internal/health"},
 	{"coorddtest", apiTypes + "arbiter/setup client node internal/nodehook internal/testing/memnet"},
@@ -84,10 +89,10 @@ var components = []struct{ packages, mayImport patterns }{
 		internal/health internal/rpc/... internal/identity internal/state/memsnapshot
 		internal/nodehook internal/protocol/proof internal/state/runstore`},
 	{
-		drills, apiTypes + drills + "transport/auth " +
+		drills, apiTypes + drills + "internal/rpc/auth " +
 			"arbiter/replicated arbiter/setup client node transport transport/api/... internal/protocol/authority",
 	},
-	{"internal/config/...", apiTypes + "arbiter/... client node transport transport/auth internal/config/..."},
+	{"internal/config/...", apiTypes + "arbiter/... client node transport internal/rpc/auth internal/config/..."},
 	{
 		"cmd/coordd/internal/uicmd",
 		"cmd/coordd/internal/cli transport transport/api/... internal/health internal/rpc/gateway internal/rpc/server",
@@ -96,7 +101,7 @@ var components = []struct{ packages, mayImport patterns }{
 	{
 		"cmd/... examples/...",
 		apiTypes + engines + drills + `cmd/... internal/config/... member client node fsm internal/protocol/table
-		transport transport/api/... transport/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki
+		transport transport/api/... internal/rpc/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki
 		internal/scheduler`,
 	},
 }
@@ -110,7 +115,7 @@ var libraries = map[patterns]patterns{
 		"cmd/coordd/internal/locktable",
 	"github.com/Azure/...":                         "arbiter/blob",
 	"github.com/jackc/...":                         "arbiter/postgres",
-	"github.com/coreos/... github.com/go-jose/...": "transport/auth",
+	"github.com/coreos/... github.com/go-jose/...": "internal/rpc/auth",
 	"github.com/google/btree":                      "internal/protocol/table",
 	"github.com/grpc-ecosystem/...":                "internal/rpc/gateway/...",
 	"github.com/hashicorp/memberlist":              "node/internal/gossip",
@@ -121,11 +126,11 @@ var libraries = map[patterns]patterns{
 	"go.uber.org/automaxprocs/...":                 "cmd/coordd/internal/servecmd",
 	"github.com/spf13/pflag":                       "cmd/... member internal/config/...",
 	"github.com/spf13/cobra/...":                   "cmd/...",
-	"go.yaml.in/...":                               "cmd/... client internal/config/... transport/auth",
+	"go.yaml.in/...":                               "cmd/... client internal/config/... internal/rpc/auth",
 	"go.etcd.io/bbolt/...":                         "node/internal/disk/boltfile node/internal/disk/boltstore",
 	"golang.org/x/...": "arbiter/replicated leases/clock internal/hostaddr internal/identity " +
 		"internal/protocol/registers " +
-		"internal/state/runstore internal/rpc/admission leases node node/internal/domains transport/auth internal/rpc/server cmd/...",
+		"internal/state/runstore internal/rpc/admission internal/protocol/quotas node node/internal/domains internal/rpc/auth internal/rpc/server cmd/...",
 	"google.golang.org/...": "transport/... internal/rpc/... node/... cmd/coordd/internal/drill/... " +
 		"cmd/coordd/internal/cli cmd/coordd/internal/admincmd",
 }
@@ -136,7 +141,9 @@ const testCode patterns = "tests/... internal/testing/... cmd/coordd/internal/lo
 func mayImport(pkg, path string) bool {
 	dir := strings.TrimPrefix(path, module+"/")
 	// memberconfig builds on node. It is internal only so that both member and cmd can use it.
-	lowLevel := patterns("internal/...").match(pkg) && pkg != "internal/config/memberconfig"
+	// nodetest runs whole nodes for tests in several modules.
+	buildsOnNode := patterns("internal/config/memberconfig internal/testing/nodetest").match(pkg)
+	lowLevel := patterns("internal/...").match(pkg) && !buildsOnNode
 	if lowLevel && patterns("client/... cmd/... node/... tests/...").match(dir) {
 		return false
 	}

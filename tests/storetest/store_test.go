@@ -9,9 +9,9 @@ import (
 
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/testing/nodetest"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/tests/nodetest"
 )
 
 func TestConcurrentBootstrapFormsOneCluster(t *testing.T) {

@@ -3,7 +3,7 @@ package topics
 import (
 	"context"
 
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
 )
@@ -55,7 +55,7 @@ type Publish struct {
 
 	At int64 // Unix milliseconds, for display only
 
-	Quota *leases.Quota // set by the member that receives it; never sent or stored
+	Quota *quotas.Quota // set by the member that receives it; never sent or stored
 }
 
 // Topic describes one member's copy of a topic.

@@ -16,10 +16,10 @@ import (
 	"github.com/coordd/coordd/client/k8slock"
 	"github.com/coordd/coordd/client/k8slock/internal/testhook"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/testing/nodetest"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/tests/nodetest"
 	"github.com/coordd/coordd/tokens"
 )
 

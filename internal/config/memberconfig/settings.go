@@ -14,10 +14,10 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/config/storeurl"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 // Settings holds the values of a member's flags, and the stores that Load opens for them.

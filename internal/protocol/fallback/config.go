@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -29,8 +30,8 @@ type Config struct {
 	TurnsKey func(shard uint32) string
 	// NameQuota and CallerQuota, if not nil, return the quota that an op or a read counts against, or nil.
 	// Quotas share a congested arbiter equally.
-	NameQuota   func(name string) *leases.Quota
-	CallerQuota func(context.Context) *leases.Quota
+	NameQuota   func(name string) *quotas.Quota
+	CallerQuota func(context.Context) *quotas.Quota
 	// Changed, if not nil, receives events for cached leases, in order within each shard. It is
 	// called from a Replicator goroutine with no locks held and must not block.
 	Changed func([]Event)
@@ -46,10 +47,10 @@ func (c Config) withDefaults() Config {
 	c.Timeout = cmp.Or(c.Timeout, defaultTimeout)
 	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
 	if c.NameQuota == nil {
-		c.NameQuota = func(string) *leases.Quota { return nil }
+		c.NameQuota = func(string) *quotas.Quota { return nil }
 	}
 	if c.CallerQuota == nil {
-		c.CallerQuota = func(context.Context) *leases.Quota { return nil }
+		c.CallerQuota = func(context.Context) *quotas.Quota { return nil }
 	}
 	return c
 }

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -20,7 +21,7 @@ type flow struct {
 // rule identifies a quota across reloads of the policy. The zero value stands for all that has no quota.
 type rule struct{ id, names string }
 
-func ruleOf(q *leases.Quota) rule {
+func ruleOf(q *quotas.Quota) rule {
 	if !q.Partial() {
 		return rule{}
 	}

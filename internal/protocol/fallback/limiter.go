@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -259,21 +260,21 @@ func (l *flowLimiter) checkGrant(r rule, overloaded bool, now clock.Instant) err
 }
 
 // use lists the rules that have had to wait recently, and the pause of all rules' renewals.
-func (l *flowLimiter) use(now clock.Instant) (all []leases.QuotaUse) {
+func (l *flowLimiter) use(now clock.Instant) (all []quotas.Use) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	add := func(u leases.QuotaUse, recent recentWait) {
+	add := func(u quotas.Use, recent recentWait) {
 		if now.Before(recent.until) {
-			u.Resource = leases.QuotaArbiterWait
+			u.Resource = quotas.ArbiterWait
 			u.Used, u.Limit = int(recent.wait.Milliseconds()), int(maxBacklog.Milliseconds())
 			all = append(all, u)
 		}
 	}
 
 	for r, recent := range l.waits {
-		add(leases.QuotaUse{Rule: r.names}, recent)
+		add(quotas.Use{Rule: r.names}, recent)
 	}
 
-	add(leases.QuotaUse{Flag: "the arbiter's capacity"}, l.pause)
+	add(quotas.Use{Flag: "the arbiter's capacity"}, l.pause)
 	return all
 }

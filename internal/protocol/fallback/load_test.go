@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
@@ -698,11 +699,11 @@ func TestOutpacedNodeGivesUpItsShards(t *testing.T) {
 }
 
 func TestReclaimIsForwardedOnlyWithItsQuota(t *testing.T) {
-	ofName, other := &leases.Quota{ID: "name", Percent: 90}, &leases.Quota{ID: "other", Percent: 1}
-	for quota, want := range map[*leases.Quota]bool{ofName: true, other: false} {
+	ofName, other := &quotas.Quota{ID: "name", Percent: 90}, &quotas.Quota{ID: "other", Percent: 1}
+	for quota, want := range map[*quotas.Quota]bool{ofName: true, other: false} {
 		bubble.Test(t, func(t *testing.T) {
 			cfg := config(newTestStore(2*queueDelay), 1)
-			cfg.NameQuota = func(string) *leases.Quota { return ofName }
+			cfg.NameQuota = func(string) *quotas.Quota { return ofName }
 			r := New(cfg)
 			defer r.Close()
 			r.Serve(EpochConfig{Epoch: 2, RaftEpoch: 1, GraceEnd: never, Ceiling: leases.DefaultTTL})
@@ -754,7 +755,7 @@ func TestEachLeaseResumesOnce(t *testing.T) {
 func TestFloodOfOneRuleLeavesRoomInAShard(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		cfg := config(newTestStore(arbiterLatency), 1)
-		cfg.NameQuota = func(name string) *leases.Quota { return &leases.Quota{ID: name[:1], Percent: 25} }
+		cfg.NameQuota = func(name string) *quotas.Quota { return &quotas.Quota{ID: name[:1], Percent: 25} }
 		r, held := serveLeases(t, cfg, 2)
 		for _, name := range []string{held[0].Name, "j-unknown"} {
 			flood := slices.Repeat([]leases.Ref{{Name: name, Token: held[0].Token}}, maxQueue)

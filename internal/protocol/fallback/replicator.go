@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -113,7 +114,7 @@ func (r *Replicator) propose(op table.Op, pause bool, done Callback) (err error)
 }
 
 // QuotaUse returns how long the work of clients must wait for a congested arbiter.
-func (r *Replicator) QuotaUse() []leases.QuotaUse { return r.flows.use(r.cfg.Clock.Now()) }
+func (r *Replicator) QuotaUse() []quotas.Use { return r.flows.use(r.cfg.Clock.Now()) }
 
 // AwaitBackground waits until a read and a write that no client depends on may start, or until ctx is done.
 func (r *Replicator) AwaitBackground(ctx context.Context) error {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
@@ -66,7 +67,7 @@ type Shard struct {
 
 	queue      []*request
 	ahead      map[string]bool       // the names with a pending op from queueAhead
-	aheadOf    map[*leases.Quota]int // their number
+	aheadOf    map[*quotas.Quota]int // their number
 	reads      []read
 	delayReads bool // reads may wait for the next write
 	responsive bool
@@ -136,7 +137,7 @@ type pendingAction struct {
 func NewShard(index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce) *Shard {
 	return &Shard{
 		index: index, shards: shards, rules: set, nonce: nonce, nextExpiry: never,
-		ahead: map[string]bool{}, aheadOf: map[*leases.Quota]int{}, reclaimed: map[string]bool{},
+		ahead: map[string]bool{}, aheadOf: map[*quotas.Quota]int{}, reclaimed: map[string]bool{},
 		awaited: map[string]bool{},
 	}
 }

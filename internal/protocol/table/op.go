@@ -6,6 +6,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -76,7 +77,7 @@ type Op struct {
 	Attributes []byte
 	AcquiredAt time.Time
 
-	Quota *leases.Quota // Acquire, Transfer, Reclaim: for the proposer's CheckQuota; neither encoded nor applied
+	Quota *quotas.Quota // Acquire, Transfer, Reclaim: for the proposer's CheckQuota; neither encoded nor applied
 
 	Cluster       leases.ID // Bootstrap
 	InitialVoters uint32    // Bootstrap: number of initial members

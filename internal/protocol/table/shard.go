@@ -5,6 +5,7 @@ import (
 	"iter"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 )
@@ -126,7 +127,7 @@ func (t *Table) Costs() iter.Seq2[string, int] {
 	}
 }
 
-// CheckQuota returns a *leases.QuotaError unless the lease that op requests fits in op.Quota. costs
+// CheckQuota returns a *quotas.Error unless the lease that op requests fits in op.Quota. costs
 // has the leases of its shard. A rule's first lease in a shard always fits, however small the shard.
 func (op Op) CheckQuota(shards leases.Shards, costs iter.Seq2[string, int]) error {
 	if !op.Quota.Partial() {
@@ -142,5 +143,5 @@ func (op Op) CheckQuota(shards leases.Shards, costs iter.Seq2[string, int]) erro
 	if used == 0 {
 		return nil
 	}
-	return op.Quota.Check(leases.QuotaShardBytes, used+Cost(op.Name, op.Owner, op.Attributes), int(shards.Bytes))
+	return op.Quota.Check(quotas.ShardBytes, used+Cost(op.Name, op.Owner, op.Attributes), int(shards.Bytes))
 }

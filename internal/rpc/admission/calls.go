@@ -10,12 +10,13 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/leases"
 )
 
 // NewQuota returns a quota with the given percent of the calls in progress.
-func NewQuota(percent int) *leases.Quota {
-	return &leases.Quota{
+func NewQuota(percent int) *quotas.Quota {
+	return &quotas.Quota{
 		Percent:    percent,
 		Releases:   make(chan struct{}, maxReleases*percent/100),
 		Requests:   semaphore.NewWeighted(int64(maxRequests * percent / 100)),
@@ -26,7 +27,7 @@ func NewQuota(percent int) *leases.Quota {
 
 // AwaitRenewals waits until q may renew n more leases, at most 1,024. They count until leave is called, or
 // for placeTimeout. It returns false if ctx ends first.
-func AwaitRenewals(ctx context.Context, q *leases.Quota, n int) (leave func(), ok bool) {
+func AwaitRenewals(ctx context.Context, q *quotas.Quota, n int) (leave func(), ok bool) {
 	if q.Renewals.Acquire(ctx, int64(n)) != nil {
 		return nil, false
 	}
@@ -39,7 +40,7 @@ func AwaitRenewals(ctx context.Context, q *leases.Quota, n int) (leave func(), o
 // BeginCall counts a call in progress on the connection with the given LocalAddr, until end is called. Beyond
 // their own, a rule's connections share as many calls of each kind as it may have connections, and at least
 // minSharedCalls. Further ones get a *leases.UnavailableError.
-func BeginCall(local net.Addr, kind leases.CallKind) (end func(), err error) {
+func BeginCall(local net.Addr, kind quotas.CallKind) (end func(), err error) {
 	a, ok := local.(gatedAddr)
 	if !ok || a.conn.rule.Load() == nil {
 		return func() {}, nil

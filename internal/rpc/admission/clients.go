@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -28,7 +29,7 @@ type Capacity struct {
 type RuleClients map[uint64]uint32
 
 // ruleKey is the same on all members, and after a reload that keeps the rule's subjects and names.
-func ruleKey(rule *leases.Quota) uint64 {
+func ruleKey(rule *quotas.Quota) uint64 {
 	h := fnv.New64a()
 	h.Write([]byte(rule.ID))
 	return h.Sum64()
@@ -165,7 +166,7 @@ func updateClient(local net.Addr, isNew bool, update func(*gatedConn)) error {
 }
 
 // checkRoom must be called with mu held.
-func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
+func (l *ClientLimit) checkRoom(rule *quotas.Quota) error {
 	all, c := l.clusterUse()
 	if all.Limit == 0 {
 		return nil
@@ -177,7 +178,7 @@ func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
 		return &leases.ExhaustedError{Resource: all.Resource, Limit: uint64(all.Limit), Flag: all.Flag}
 	}
 
-	u := rule.Use(leases.QuotaClients, own, all.Limit)
+	u := rule.Use(quotas.Clients, own, all.Limit)
 	if u.Used < u.Limit && hasUsedReserve {
 		u = l.ruleUse(rule, c)
 	}
@@ -189,17 +190,17 @@ func (l *ClientLimit) checkRoom(rule *leases.Quota) error {
 }
 
 // ruleUse returns a rule's use in the whole cluster. It must be called with mu held.
-func (l *ClientLimit) ruleUse(rule *leases.Quota, c Capacity) leases.QuotaUse {
+func (l *ClientLimit) ruleUse(rule *quotas.Quota, c Capacity) quotas.Use {
 	key := ruleKey(rule)
 	used := int(l.byRule[key])
 	for _, member := range c.RulesElsewhere {
 		used += int(member[key])
 	}
-	return rule.Use(leases.QuotaClients, used, max(c.Limit, c.Shared))
+	return rule.Use(quotas.Clients, used, max(c.Limit, c.Shared))
 }
 
 // clusterUse returns the use of the limit, and the capacity that applies. It must be called with mu held.
-func (l *ClientLimit) clusterUse() (leases.QuotaUse, Capacity) {
+func (l *ClientLimit) clusterUse() (quotas.Use, Capacity) {
 	c := l.Capacity(len(l.here))
 	used := len(l.here) + c.Elsewhere
 	if c.Limit > 0 && used >= c.Limit {
@@ -213,7 +214,7 @@ func (l *ClientLimit) clusterUse() (leases.QuotaUse, Capacity) {
 	}
 
 	flag := c.flag("--max-clients if it is set, or else the members' CPUs")
-	return leases.QuotaUse{Resource: leases.QuotaClients, Used: used, Limit: c.Limit, Flag: flag}, c
+	return quotas.Use{Resource: quotas.Clients, Used: used, Limit: c.Limit, Flag: flag}, c
 }
 
 // Here returns the number of this member's clients. The probes of other members call it, so it also notes
@@ -241,14 +242,14 @@ func (l *ClientLimit) Cluster() (clients, limit int) {
 }
 
 // Use returns the cluster's use of the limit, and that of each rule.
-func (l *ClientLimit) Use(rules []*leases.Quota) []leases.QuotaUse {
+func (l *ClientLimit) Use(rules []*quotas.Quota) []quotas.Use {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	cluster, c := l.clusterUse()
 	if cluster.Limit == 0 {
 		return nil
 	}
-	all := []leases.QuotaUse{cluster}
+	all := []quotas.Use{cluster}
 	for _, q := range rules {
 		all = append(all, l.ruleUse(q, c))
 	}

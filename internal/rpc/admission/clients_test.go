@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 )
@@ -15,13 +16,13 @@ func TestClientLimit(t *testing.T) {
 		g, connect := ticketGate(1024)
 		elsewhere, limit, shared := 0, 64, 0
 		g.Total = 1024
-		spread := RuleClients{ruleKey(&leases.Quota{ID: "spread"}): 8}
+		spread := RuleClients{ruleKey(&quotas.Quota{ID: "spread"}): 8}
 		g.Clients.Capacity = func(int) Capacity {
 			return Capacity{limit, limit < 100, elsewhere, shared, []RuleClients{spread, spread}}
 		}
 		client := func(rule string, percent int) *gatedConn {
 			c := connect(0)
-			Authenticated(c.LocalAddr(), &leases.Quota{ID: rule, Percent: percent})
+			Authenticated(c.LocalAddr(), &quotas.Quota{ID: rule, Percent: percent})
 			return c
 		}
 		var admitted []*gatedConn

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 )
 
 // DrainTime returns the period that Drain needs for the current clients. It is 0 if there are only a few.
@@ -46,9 +46,9 @@ func (l *ClientLimit) Drain(ctx context.Context, period time.Duration) {
 }
 
 // closeAfterCalls closes c once its calls have finished, or after drainCallTimeout. It leaves c open if ctx
-// ends first. It does not wait for a leases.HolderCall, which is safe to repeat.
+// ends first. It does not wait for a quotas.HolderCall, which is safe to repeat.
 func (c *gatedConn) closeAfterCalls(ctx context.Context) {
-	calls := &c.calls[leases.OtherCall]
+	calls := &c.calls[quotas.OtherCall]
 	deadline := time.Now().Add(drainCallTimeout)
 
 	for time.Now().Before(deadline) {

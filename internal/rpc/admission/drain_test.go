@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/internal/testing/bubble"
-	"github.com/coordd/coordd/leases"
 )
 
 // drainFixture is a Gate that counts its closed connections.
@@ -18,7 +18,7 @@ type drainFixture struct {
 	t      *testing.T
 	gate   *admission.Gate
 	pipe   func() (client, server net.Conn)
-	rule   *leases.Quota
+	rule   *quotas.Quota
 	closed atomic.Int64
 }
 
@@ -30,7 +30,7 @@ func newDrainFixture(t *testing.T) *drainFixture {
 }
 
 // connect adds an authenticated connection. A member has no rule.
-func (f *drainFixture) connect(rule *leases.Quota) net.Addr {
+func (f *drainFixture) connect(rule *quotas.Quota) net.Addr {
 	client, server := f.pipe()
 	go func() {
 		io.Copy(io.Discard, client)
@@ -90,12 +90,12 @@ func TestDrainKeepsMembersStandbysAndReturningClients(t *testing.T) {
 
 func TestDrainWaitsBrieflyForCalls(t *testing.T) {
 	for name, tc := range map[string]struct {
-		kind         leases.CallKind
+		kind         quotas.CallKind
 		lasts, delay time.Duration
 	}{
-		"session": {leases.HolderCall, time.Hour, 0},
-		"request": {leases.OtherCall, 499 * time.Millisecond, 510 * time.Millisecond},
-		"watch":   {leases.OtherCall, time.Hour, 990 * time.Millisecond},
+		"session": {quotas.HolderCall, time.Hour, 0},
+		"request": {quotas.OtherCall, 499 * time.Millisecond, 510 * time.Millisecond},
+		"watch":   {quotas.OtherCall, time.Hour, 990 * time.Millisecond},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {

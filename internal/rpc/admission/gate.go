@@ -19,7 +19,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/logqueue"
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 )
 
 // Gate limits the unauthenticated connections of a process's listeners. It always accepts, because a
@@ -32,7 +32,7 @@ type Gate struct {
 	// or nil. OnCertified, if set, is called once for each of CertifiedConns, and must not block. They must
 	// not change after the first connection.
 	Total       int
-	Certified   func([][]*x509.Certificate) (_ *leases.Quota, known bool)
+	Certified   func([][]*x509.Certificate) (_ *quotas.Quota, known bool)
 	Secret      func() []byte
 	OnCertified func(CertifiedConn)
 	Clients     ClientLimit
@@ -61,7 +61,7 @@ func NewGate(limit int, checkRevoked func(*x509.Certificate) error, log *slog.Lo
 		limit:        limit,
 		checkRevoked: checkRevoked,
 		log:          logqueue.Throttle(log, 1, 10*time.Second, nil),
-		Certified:    func([][]*x509.Certificate) (*leases.Quota, bool) { return nil, true },
+		Certified:    func([][]*x509.Certificate) (*quotas.Quota, bool) { return nil, true },
 		pending:      map[*gatedConn]struct{}{},
 		certs:        map[*gatedConn]*x509.Certificate{},
 		certified:    map[*gatedConn]CertifiedConn{},
@@ -168,7 +168,7 @@ func ReconnectTime(local net.Addr) time.Duration {
 
 // Authenticated exempts a connection from the limit of its Gate, if it has one and quota has room. It
 // takes the connection's LocalAddr, because TLS, gRPC and net/http all pass that on.
-func Authenticated(local net.Addr, quota *leases.Quota) {
+func Authenticated(local net.Addr, quota *quotas.Quota) {
 	a, ok := local.(gatedAddr)
 	if !ok || a.conn.authenticated.Load() {
 		return
@@ -181,9 +181,9 @@ func Authenticated(local net.Addr, quota *leases.Quota) {
 	c.turn.end()
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if _, pending := g.pending[c]; pending && quota.CheckRoom(leases.CountConnections, g.Total) == nil {
+	if _, pending := g.pending[c]; pending && quota.CheckRoom(quotas.CountConnections, g.Total) == nil {
 		c.quota = quota
-		quota.Add(leases.CountConnections, 1)
+		quota.Add(quotas.CountConnections, 1)
 		c.authenticated.Store(true)
 		g.trusted.Add(1)
 		delete(g.pending, c)
@@ -228,7 +228,7 @@ func (g *Gate) remove(c *gatedConn) {
 	delete(g.pending, c)
 	delete(g.certs, c)
 	delete(g.certified, c)
-	c.quota.Add(leases.CountConnections, -1)
+	c.quota.Add(quotas.CountConnections, -1)
 	c.quota = nil
 	if c.authenticated.Swap(false) {
 		g.trusted.Add(-1)
@@ -302,7 +302,7 @@ type gatedConn struct {
 	source string
 	ticket string // the group in its ticket, or ""; the ClientHello sets it under Gate.mu
 	opened time.Time
-	quota  *leases.Quota // that counts it; guarded by Gate.mu
+	quota  *quotas.Quota // that counts it; guarded by Gate.mu
 	client clientState
 
 	anonymous    context.Context // ends when it shows credentials, or with net.ErrClosed
@@ -311,11 +311,11 @@ type gatedConn struct {
 	handshake    context.Context // that of a throttledConn; used only by the reader
 	freeReads    int             // that are left outside a handshake; used only by the reader
 
-	rule     atomic.Pointer[leases.Quota] // set by Authenticated, even beyond the rule's connections
+	rule     atomic.Pointer[quotas.Quota] // set by Authenticated, even beyond the rule's connections
 	received atomic.Int64                 // bytes that memoryGuard has counted
 	admitted atomic.Bool                  // ClientLimit has counted it, or it has a reconnect ticket
 	failures failureCount
-	calls    [leases.CallKinds]atomic.Int64 // in progress, up to OwnCalls
+	calls    [quotas.CallKinds]atomic.Int64 // in progress, up to OwnCalls
 
 	heard, reading, answered, authenticated, closed atomic.Bool
 }

@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/internal/testing/bubble"
-	"github.com/coordd/coordd/leases"
 )
 
 // stubConn always has a byte to read.
@@ -126,7 +126,7 @@ func TestConnectionsBeyondAQuotaStayEvictable(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		gate, connect := pipeGate(t, 16)
 		gate.Total = 8
-		quota := &leases.Quota{Percent: 25}
+		quota := &quotas.Quota{Percent: 25}
 		var conns []net.Conn
 		for range 5 {
 			_, conn := connect()

@@ -10,11 +10,11 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 )
 
 // anonymousRule stands for the connections that have shown no credentials.
-var anonymousRule = &leases.Quota{Rule: "(unauthenticated)"}
+var anonymousRule = &quotas.Quota{Rule: "(unauthenticated)"}
 
 // memoryGuard finds the connections to close when memory runs out. gRPC and net/http buffer unread and
 // unfinished requests without reporting their size. So it counts what each rule sends while the heap is
@@ -29,7 +29,7 @@ type memoryGuard struct {
 
 	mu     sync.Mutex // guards the fields below
 	conns  map[*gatedConn]struct{}
-	sent   map[*leases.Quota]int64
+	sent   map[*quotas.Quota]int64
 	excess uint64 // bytes received above three quarters, since connections were last closed
 }
 
@@ -37,7 +37,7 @@ type memoryGuard struct {
 // It must be called before the first connection.
 func (g *Gate) LimitMemory(limit uint64) {
 	m := &g.memory
-	m.limit, m.live, m.conns, m.sent = limit, liveHeap, map[*gatedConn]struct{}{}, map[*leases.Quota]int64{}
+	m.limit, m.live, m.conns, m.sent = limit, liveHeap, map[*gatedConn]struct{}{}, map[*quotas.Quota]int64{}
 }
 
 // liveHeap includes the stacks, which are most of the memory of a waiting call.
@@ -56,7 +56,7 @@ func (m *memoryGuard) track(c *gatedConn) {
 }
 
 // countedAs returns the rule that c's memory counts against, or nil if there is none, as for a member.
-func (c *gatedConn) countedAs() *leases.Quota {
+func (c *gatedConn) countedAs() *quotas.Quota {
 	if c.anonymous.Err() == nil {
 		return anonymousRule
 	}
@@ -70,7 +70,7 @@ func (m *memoryGuard) forget(c *gatedConn) {
 }
 
 // count records that c has received n bytes. It returns the connections to close, and their rule.
-func (m *memoryGuard) count(c *gatedConn, n int64) (heavy []*gatedConn, rule *leases.Quota) {
+func (m *memoryGuard) count(c *gatedConn, n int64) (heavy []*gatedConn, rule *quotas.Quota) {
 	rule = c.countedAs()
 	if rule == nil || m.limit == 0 {
 		return nil, nil

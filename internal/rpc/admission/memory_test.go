@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/testing/bubble"
-	"github.com/coordd/coordd/leases"
 )
 
 // endlessConn fills every buffer.
@@ -27,7 +27,7 @@ func testGateClosesTheRuleThatFillsTheMemory(t *testing.T) {
 	g, heap := NewGate(10, nil, slog.New(slog.DiscardHandler)), uint64(0)
 	g.LimitMemory(64 * mib)
 	g.memory.live = func() uint64 { return heap }
-	connect := func(rule *leases.Quota) *gatedConn {
+	connect := func(rule *quotas.Quota) *gatedConn {
 		c := g.newConn(endlessConn{})
 		g.memory.track(c)
 		Authenticated(c.LocalAddr(), rule)
@@ -39,8 +39,8 @@ func testGateClosesTheRuleThatFillsTheMemory(t *testing.T) {
 		}
 		c.turn.end()
 	}
-	tenant := &leases.Quota{Percent: 25}
-	member, victim := connect(nil), connect(&leases.Quota{Percent: 25})
+	tenant := &quotas.Quota{Percent: 25}
+	member, victim := connect(nil), connect(&quotas.Quota{Percent: 25})
 	flood, light := connect(tenant), connect(tenant)
 
 	send(victim, 100*mib) // while there is room
@@ -73,8 +73,8 @@ func TestLargeResponsesOfARuleAreSpacedOut(t *testing.T) {
 		g.LimitMemory(8 << 20)
 		g.memory.live = func() uint64 { return 0 }
 		busy, other, start := g.newConn(endlessConn{}), g.newConn(endlessConn{}), time.Now()
-		Authenticated(busy.LocalAddr(), &leases.Quota{Percent: 25})
-		Authenticated(other.LocalAddr(), &leases.Quota{Percent: 25})
+		Authenticated(busy.LocalAddr(), &quotas.Quota{Percent: 25})
+		Authenticated(other.LocalAddr(), &quotas.Quota{Percent: 25})
 		for range 3 {
 			AwaitResponse(t.Context(), busy.LocalAddr(), 1<<20)
 		}
@@ -88,7 +88,7 @@ func TestLargeResponsesOfARuleAreSpacedOut(t *testing.T) {
 
 func TestBusyRuleReadsInTurns(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		g, rule := NewGate(10, nil, slog.New(slog.DiscardHandler)), &leases.Quota{Percent: 25}
+		g, rule := NewGate(10, nil, slog.New(slog.DiscardHandler)), &quotas.Quota{Percent: 25}
 		c := g.newConn(endlessConn{})
 		Authenticated(c.LocalAddr(), rule)
 		if c.Read(make([]byte, freeBytes)); c.turn.end() {

@@ -10,22 +10,22 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 )
 
 // AwaitRejection waits until q may get another rejection outside a session. It returns false if ctx ends first.
-func AwaitRejection(ctx context.Context, q *leases.Quota) bool {
+func AwaitRejection(ctx context.Context, q *quotas.Quota) bool {
 	return takeRejections(ctx, q.Rejections, UnaryRejection)
 }
 
 // AwaitRejectionBatch is like AwaitRejection for RejectionBatch rejections in a session.
-func AwaitRejectionBatch(ctx context.Context, q *leases.Quota) bool {
+func AwaitRejectionBatch(ctx context.Context, q *quotas.Quota) bool {
 	return takeRejections(ctx, q.SessionRejections, RejectionBatch)
 }
 
 // CheckPausedRoom returns an error if no more of q's sessions may pause. maxSessions is the member's limit.
-func CheckPausedRoom(q *leases.Quota, maxSessions int) error {
-	return q.CheckRoom(leases.CountThrottled, max(maxSessions/pausedPart, minPaused))
+func CheckPausedRoom(q *quotas.Quota, maxSessions int) error {
+	return q.CheckRoom(quotas.CountThrottled, max(maxSessions/pausedPart, minPaused))
 }
 
 // takeRejections waits for n of the places, and returns false if ctx ends first.
@@ -122,7 +122,7 @@ func (f *failureCount) add(n int64, resume func()) (excess int64) {
 // AddFailures adds n, which may be negative, to the failed calls of the connection with the given LocalAddr,
 // and of the first quota that Authenticated was given for it. It returns that quota, or nil, and the number of
 // the connection's failures beyond its allowance.
-func AddFailures(local net.Addr, n int64) (q *leases.Quota, excess int64) {
+func AddFailures(local net.Addr, n int64) (q *quotas.Quota, excess int64) {
 	if a, ok := local.(gatedAddr); ok {
 		q = a.conn.rule.Load()
 		if q != nil {

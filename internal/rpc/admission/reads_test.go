@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/testing/bubble"
-	"github.com/coordd/coordd/leases"
 )
 
 func TestBusyConnectionsDoNotDelayTheReadsOfTheirRule(t *testing.T) {
@@ -30,7 +30,7 @@ func TestBusyConnectionsDoNotDelayTheReadsOfTheirRule(t *testing.T) {
 				defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // one slot
 				g, connect := ticketGate(1024)
 				g.Total = 1024
-				rule, buf := &leases.Quota{ID: "all", Percent: 100}, make([]byte, freeBytes)
+				rule, buf := &quotas.Quota{ID: "all", Percent: 100}, make([]byte, freeBytes)
 				client := func(host int) *gatedConn {
 					c := connect(host)
 					c.Conn = endlessConn{c.Conn}

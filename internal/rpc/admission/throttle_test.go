@@ -12,9 +12,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/internal/testing/bubble"
-	"github.com/coordd/coordd/leases"
 )
 
 // In these tests, sleeping stands for computing.
@@ -33,8 +33,8 @@ func stubGate() (connect func(host byte) net.Conn) {
 
 func TestOnlyAnonymousReadsAreLimited(t *testing.T) {
 	const reads = 100
-	full := &leases.Quota{Percent: 25} // of no connections
-	full.Add(leases.CountConnections, 1)
+	full := &quotas.Quota{Percent: 25} // of no connections
+	full.Add(quotas.CountConnections, 1)
 	for name, c := range map[string]struct {
 		identify    func(net.Addr)
 		least, most time.Duration

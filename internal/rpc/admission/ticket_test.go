@@ -12,8 +12,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/testing/bubble"
-	"github.com/coordd/coordd/leases"
 )
 
 // addressedConn is a listener whose only connection comes from remote.
@@ -79,7 +79,7 @@ func TestRequestsDoNotWaitForAnotherGroupsFlood(t *testing.T) {
 		return func(g *Gate, c *gatedConn) { c.acceptTicket([]string{g.ticket(rule)}) }
 	}
 	client := func(rule string) func(*Gate, *gatedConn) {
-		return func(_ *Gate, c *gatedConn) { Authenticated(c.LocalAddr(), &leases.Quota{ID: rule}) }
+		return func(_ *Gate, c *gatedConn) { Authenticated(c.LocalAddr(), &quotas.Quota{ID: rule}) }
 	}
 	for name, c := range map[string]struct {
 		await    func(context.Context, net.Addr) (func(), error)
@@ -166,7 +166,7 @@ func TestShortTurnsGetAnEqualShare(t *testing.T) {
 		for range 4 {
 			flood.Go(func() {
 				c := connect(0)
-				for Authenticated(c.LocalAddr(), &leases.Quota{ID: "tenant"}); ctx.Err() == nil; {
+				for Authenticated(c.LocalAddr(), &quotas.Quota{ID: "tenant"}); ctx.Err() == nil; {
 					if leave, err := AwaitRuleTurn(ctx, c.LocalAddr()); err == nil {
 						time.Sleep(5 * time.Millisecond)
 						leave()

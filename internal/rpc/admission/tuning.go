@@ -156,7 +156,7 @@ const (
 	UnaryPlaces = 8
 	// placeTimeout is the longest that a call counts, so that a slow arbiter cannot starve a rule.
 	placeTimeout = 250 * time.Millisecond
-	// OwnCalls is how many calls of each leases.CallKind a connection may run regardless of its rule, so
+	// OwnCalls is how many calls of each quotas.CallKind a connection may run regardless of its rule, so
 	// that the rule's other clients cannot block a holder.
 	OwnCalls = 8
 	// minSharedCalls lets one connection use all of its streams.

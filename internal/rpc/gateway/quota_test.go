@@ -19,13 +19,13 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/gateway"
 	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 // A rule gets 512 rejections per 250 ms.

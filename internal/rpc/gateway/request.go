@@ -16,6 +16,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/rpc/wire"
@@ -91,7 +92,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	defer stop()
 
 	// A member that drains its clients waits for the calls that are counted.
-	end, err := admission.BeginCall(local, leases.OtherCall)
+	end, err := admission.BeginCall(local, quotas.OtherCall)
 	if err != nil {
 		reject(resp, http.StatusServiceUnavailable, err)
 		return

@@ -23,19 +23,20 @@ import (
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/logqueue"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 // Authorizer applies a policy to the calls of TLS servers, and logs rejections and admin actions. It
 // is safe for concurrent use. A nil *Authorizer, for plaintext, allows everything.
 type Authorizer struct {
 	policy   *auth.Policy
-	shared   *leases.Quota // for clients without their own
+	shared   *quotas.Quota // for clients without their own
 	log      *slog.Logger
 	rejected atomic.Uint64
 	// Separate limits keep anonymous callers from hiding the denials of known ones.
@@ -57,7 +58,7 @@ func NewAuthorizer(policy *auth.Policy, log *slog.Logger) *Authorizer {
 func (a *Authorizer) hasPolicy() bool { return a != nil && a.policy != nil }
 
 // Certified is for admission.Gate.Certified.
-func (a *Authorizer) Certified(chains [][]*x509.Certificate) (_ *leases.Quota, known bool) {
+func (a *Authorizer) Certified(chains [][]*x509.Certificate) (_ *quotas.Quota, known bool) {
 	c := call{Caller: a.policy.Certified(chains), authorizer: a}
 	return c.quota(), c.Known()
 }
@@ -111,9 +112,9 @@ func callOf(ctx context.Context) call {
 func CallerOf(ctx context.Context) *auth.Caller { return callOf(ctx).Caller }
 
 // QuotaOf returns the quota that paces the caller of ctx. It is nil for a member, and if CallerOf is.
-func QuotaOf(ctx context.Context) *leases.Quota { return callOf(ctx).quota() }
+func QuotaOf(ctx context.Context) *quotas.Quota { return callOf(ctx).quota() }
 
-func (c call) quota() *leases.Quota {
+func (c call) quota() *quotas.Quota {
 	if c.IsMember() {
 		return nil
 	}

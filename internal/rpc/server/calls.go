@@ -11,10 +11,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 // A call or a lease in a batch takes as little as 2 bytes of a message, but up to entryMemory once decoded.

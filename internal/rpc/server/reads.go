@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
@@ -120,7 +121,7 @@ func (s *Service) stream(ctx context.Context, method string, send func(context.C
 		return wire.ToGRPC(err)
 	}
 	defer s.running.Done()
-	release, err := reserve(ctx, leases.CountWatches, "watches", s.watches)
+	release, err := reserve(ctx, quotas.CountWatches, "watches", s.watches)
 	if err != nil {
 		return wire.ToGRPC(err)
 	}

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
@@ -59,13 +60,13 @@ func serveAdmitted(ctx context.Context, method string, serve func() error) error
 	return err
 }
 
-func callKind(method string) leases.CallKind {
+func callKind(method string) quotas.CallKind {
 	switch method {
 	case coorddv1.Coordd_Session_FullMethodName, coorddv1.Coordd_Renew_FullMethodName,
 		coorddv1.Coordd_Reclaim_FullMethodName, coorddv1.Coordd_Release_FullMethodName:
-		return leases.HolderCall
+		return quotas.HolderCall
 	}
-	return leases.OtherCall
+	return quotas.OtherCall
 }
 
 // rejectionPlaces returns the places for the rejections among results. Quoting a long name costs more.
@@ -125,8 +126,8 @@ func (ss *serverStream) throttle() error {
 		return &leases.UnavailableError{Reason: err.Error()}
 	}
 
-	ss.quota.Add(leases.CountThrottled, 1)
-	defer ss.quota.Add(leases.CountThrottled, -1)
+	ss.quota.Add(quotas.CountThrottled, 1)
+	defer ss.quota.Add(quotas.CountThrottled, -1)
 	ss.out.hold(false)
 	ss.out.signal()
 	for ss.ctx.Err() == nil && ss.mustPause() {

@@ -15,9 +15,9 @@ import (
 	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc/peer"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/internal/testing/bubble"
-	"github.com/coordd/coordd/leases"
 )
 
 // These are as in package admission.
@@ -35,7 +35,7 @@ type secureConn struct{ net.Conn }
 func (secureConn) ConnectionState() tls.ConnectionState { return tls.ConnectionState{} }
 
 // pacedPipe returns a connection of quota's rule, and a function that passes one call through it.
-func pacedPipe(t *testing.T, quota *leases.Quota) (_ net.Conn, call func()) {
+func pacedPipe(t *testing.T, quota *quotas.Quota) (_ net.Conn, call func()) {
 	near, far := net.Pipe()
 	gated, _ := admission.NewGate(1, nil, slog.New(slog.DiscardHandler)).Listener(oneConnListener{conn: near}).Accept()
 	admission.Authenticated(gated.LocalAddr(), quota)
@@ -66,7 +66,7 @@ func pacedPipe(t *testing.T, quota *leases.Quota) (_ net.Conn, call func()) {
 func testDuringFlood(t *testing.T, want time.Duration, test func(ctx context.Context, call func())) {
 	t.Helper()
 	bubble.Test(t, func(t *testing.T) {
-		quota := &leases.Quota{Percent: 25, Rejections: semaphore.NewWeighted(0)}
+		quota := &quotas.Quota{Percent: 25, Rejections: semaphore.NewWeighted(0)}
 		conn, call := pacedPipe(t, quota)
 		start := time.Now()
 		test(peer.NewContext(t.Context(), &peer.Peer{LocalAddr: conn.LocalAddr()}), func() {
@@ -81,7 +81,7 @@ func testDuringFlood(t *testing.T, want time.Duration, test func(ctx context.Con
 
 func TestMalformedCallsTakePlaces(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		quota := &leases.Quota{Percent: 25, Rejections: semaphore.NewWeighted(2 * admission.RejectionBatch)}
+		quota := &quotas.Quota{Percent: 25, Rejections: semaphore.NewWeighted(2 * admission.RejectionBatch)}
 		start := time.Now()
 		_, call := pacedPipe(t, quota)
 		for range maxFailures + 33 { // each wait pays for 16 calls, and the first finds its places
@@ -129,7 +129,7 @@ func TestSessionPausesOnlyForItsSecondBatch(t *testing.T) {
 }
 
 func TestPanicEndsACall(t *testing.T) {
-	quota := &leases.Quota{Percent: 25}
+	quota := &quotas.Quota{Percent: 25}
 	conn, _ := pacedPipe(t, quota)
 	ctx := peer.NewContext(t.Context(), &peer.Peer{LocalAddr: conn.LocalAddr()})
 	for range admission.OwnCalls + 1 {
@@ -138,7 +138,7 @@ func TestPanicEndsACall(t *testing.T) {
 			serveAdmitted(ctx, "", func() error { panic("handler") })
 		}()
 	}
-	if got := quota.Calls[leases.OtherCall].Load(); got != 0 {
+	if got := quota.Calls[quotas.OtherCall].Load(); got != 0 {
 		t.Errorf("got %d calls in progress, want 0", got)
 	}
 }

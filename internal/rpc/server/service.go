@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
@@ -184,7 +185,7 @@ func (s *Service) backendFor(ctx context.Context) leases.Backend {
 
 // reserve takes a slot within the caller's quota, without waiting. After success, the caller must call
 // release.
-func reserve(ctx context.Context, c leases.Counter, resource string, slots chan struct{}) (release func(), _ error) {
+func reserve(ctx context.Context, c quotas.Counter, resource string, slots chan struct{}) (release func(), _ error) {
 	quota := QuotaOf(ctx)
 	if err := quota.CheckRoom(c, cap(slots)); err != nil {
 		return nil, err

@@ -13,11 +13,12 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 // An acquire can wait for hours, so excess acquires are rejected. Other calls finish quickly, so at
@@ -45,10 +46,10 @@ func (s *Service) serveSession(
 	}
 	defer end(nil)
 	c.quota = c.caller.quota()
-	c.overQuota = c.quota.CheckRoom(leases.CountSessions, s.maxSessions)
+	c.overQuota = c.quota.CheckRoom(quotas.CountSessions, s.maxSessions)
 	if c.overQuota == nil {
-		c.quota.Add(leases.CountSessions, 1)
-		defer c.quota.Add(leases.CountSessions, -1)
+		c.quota.Add(quotas.CountSessions, 1)
+		defer c.quota.Add(quotas.CountSessions, -1)
 	} else { // it may be a holder that must renew
 		reason := &leases.UnavailableError{Reason: c.overQuota.Error()}
 		defer time.AfterFunc(admission.OverQuotaLifetime, func() { end(reason) }).Stop()
@@ -86,7 +87,7 @@ type serverStream struct {
 	stream    grpc.BidiStreamingServer[coorddv1.SessionRequest, coorddv1.SessionResponse]
 	caller    call
 	client    *admission.Session
-	quota     *leases.Quota   // the caller's own
+	quota     *quotas.Quota   // the caller's own
 	overQuota error           // if set, the session rejects acquires and ends soon
 	ctx       context.Context // canceled when the stream ends
 	end       context.CancelCauseFunc

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -50,7 +51,7 @@ func (s *Service) acquireOrUndo(ctx context.Context, a *unaryAcquire) (leases.Gr
 		return leases.Grant{}, err
 	}
 
-	release, err := reserve(ctx, leases.CountUnaryAcquires, "pending unary acquires", s.acquires)
+	release, err := reserve(ctx, quotas.CountUnaryAcquires, "pending unary acquires", s.acquires)
 	if err != nil {
 		return leases.Grant{}, err
 	}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
@@ -82,8 +83,8 @@ func (s *Store) validate(p checkpoints.Put) error {
 func (s *Store) SetTotal(bytes uint64) { s.limits.Total = bytes }
 
 // TotalUse returns the use of Limits.Total.
-func (s *Store) TotalUse() leases.QuotaUse {
-	return leases.QuotaUse{
+func (s *Store) TotalUse() quotas.Use {
+	return quotas.Use{
 		Resource: "bytes in all checkpoints", Used: int(s.bytes), Limit: int(s.limits.Total),
 		Flag: leases.MemoryFlag(flagTotal, s.limits.Total, checkpoints.DefaultLimits().Total),
 	}
@@ -116,14 +117,14 @@ func (s *Store) checkLimits(p checkpoints.Put, before, after checkpoints.State) 
 		u := s.TotalUse()
 		return exhausted(u.Resource, s.limits.Total, u.Flag)
 	case p.Quota.Partial():
-		return p.Quota.Check(leases.QuotaCheckpointBytes, s.QuotaUse(p.Quota).Used+int(growth), int(s.limits.Total))
+		return p.Quota.Check(quotas.CheckpointBytes, s.QuotaUse(p.Quota).Used+int(growth), int(s.limits.Total))
 	}
 	return nil
 }
 
 // excess returns the bytes by which rules exceed their quotas, as they can after the total was lowered.
 // They do not count against q, if that is a quota: its holders must still be able to save.
-func (s *Store) excess(q *leases.Quota) (bytes uint64) {
+func (s *Store) excess(q *quotas.Quota) (bytes uint64) {
 	if !q.Partial() {
 		return 0
 	}
@@ -137,12 +138,12 @@ func (s *Store) excess(q *leases.Quota) (bytes uint64) {
 
 // ruleUsage is the size of the checkpoints that count against a quota.
 type ruleUsage struct {
-	quota *leases.Quota
+	quota *quotas.Quota
 	bytes uint64
 }
 
 // QuotaUse returns the bytes under q's names. Only the first call for those names visits every lease.
-func (s *Store) QuotaUse(q *leases.Quota) leases.QuotaUse {
+func (s *Store) QuotaUse(q *quotas.Quota) quotas.Use {
 	i := slices.IndexFunc(s.byRule, func(r ruleUsage) bool { return r.quota.Rule == q.Rule })
 	if i < 0 {
 		i, s.byRule = len(s.byRule), append(s.byRule, ruleUsage{quota: q})
@@ -153,7 +154,7 @@ func (s *Store) QuotaUse(q *leases.Quota) leases.QuotaUse {
 		}
 	}
 	s.byRule[i].quota = q // a reload may have changed its share
-	return q.Use(leases.QuotaCheckpointBytes, int(s.byRule[i].bytes), int(s.limits.Total))
+	return q.Use(quotas.CheckpointBytes, int(s.byRule[i].bytes), int(s.limits.Total))
 }
 
 // maxStoredContext limits the intervals that clients can add to a stored context. It leaves room

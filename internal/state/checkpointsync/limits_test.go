@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/checkpoints"
@@ -174,7 +175,7 @@ func TestLoweredTotalStopsOnlyTheRuleAboveItsQuota(t *testing.T) {
 	s := newMesh(1, checkpoints.Limits{Value: 1000, Lease: 50_000, Total: 150_000, Siblings: 4})[0]
 	save := func(rule string, i int) error {
 		p := newHandle(checkpoints.Key{Lease: rule, Name: fmt.Sprint(i)}, 5, 1).next(strings.Repeat("x", 1000))
-		p.Quota = &leases.Quota{Rule: rule, Names: []leases.Pattern{leases.Pattern(rule)}, Percent: 25}
+		p.Quota = &quotas.Quota{Rule: rule, Names: []leases.Pattern{leases.Pattern(rule)}, Percent: 25}
 		_, err := s.Put(p, "node", site(0), 1)
 		return err
 	}

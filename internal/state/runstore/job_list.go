@@ -12,6 +12,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/leases"
@@ -118,23 +119,23 @@ func matching(match func(string) bool, names []string) []string {
 }
 
 // checkRoom fails if a job is not listed with a schedule, and the shard or the quota has no room for that.
-func (shard *jobShard) checkRoom(lease string, q *leases.Quota) error {
+func (shard *jobShard) checkRoom(lease string, q *quotas.Quota) error {
 	switch scheduled := shard.scheduled(); {
 	case shard.isScheduled(lease):
 	case len(scheduled) >= maxShardJobs:
 		full := &leases.ExhaustedError{Resource: "scheduled jobs", Limit: jobShards * maxShardJobs}
 		return errs.Advise(full, "remove old ones with coordd job remove")
 	case q.Partial():
-		return q.Check(leases.QuotaJobs, len(matching(q.Match, scheduled))+1, maxShardJobs)
+		return q.Check(quotas.Jobs, len(matching(q.Match, scheduled))+1, maxShardJobs)
 	}
 	return nil
 }
 
 // QuotaUse returns q's scheduled jobs in each shard, as this member last saw them.
-func (s *Store) QuotaUse(q *leases.Quota) (all []leases.QuotaUse) {
+func (s *Store) QuotaUse(q *quotas.Quota) (all []quotas.Use) {
 	for i := range s.seen {
 		if names := s.seen[i].Load(); names != nil {
-			all = append(all, q.Use(leases.QuotaJobs, len(matching(q.Match, *names)), maxShardJobs))
+			all = append(all, q.Use(quotas.Jobs, len(matching(q.Match, *names)), maxShardJobs))
 		}
 	}
 	return all
@@ -150,7 +151,7 @@ type listChange struct {
 
 	incomplete time.Time // a scheduled time that was missed or given up
 
-	quota  *leases.Quota
+	quota  *quotas.Quota
 	result chan error
 }
 
@@ -177,7 +178,7 @@ func (shard *jobShard) apply(c listChange) error {
 		e.addIncomplete(c.incomplete, shard.now)
 	}
 	if !listed && c.quota.Partial() {
-		limit := c.quota.Use(leases.QuotaJobs, 0, maxShardJobs).Limit
+		limit := c.quota.Use(quotas.Jobs, 0, maxShardJobs).Limit
 		shard.evict(matching(c.quota.Match, slices.Collect(maps.Keys(shard.Jobs))), limit-1)
 	}
 

@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -419,9 +420,9 @@ func TestFullShardKeepsScheduledJobs(t *testing.T) {
 
 func TestRuleCannotFillTheListOrEvictOthers(t *testing.T) {
 	f, ctx := newFixture(t), t.Context()
-	quota := &leases.Quota{Names: []leases.Pattern{"tenant/*"}, Percent: 25}
-	f.cfg.Quota = func(_ context.Context, lease string) *leases.Quota {
-		return map[bool]*leases.Quota{true: quota}[quota.Match(lease)]
+	quota := &quotas.Quota{Names: []leases.Pattern{"tenant/*"}, Percent: 25}
+	f.cfg.Quota = func(_ context.Context, lease string) *quotas.Quota {
+		return map[bool]*quotas.Quota{true: quota}[quota.Match(lease)]
 	}
 	n := 0
 	next := func(prefix string) string {

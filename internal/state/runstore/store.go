@@ -19,6 +19,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/leases"
@@ -59,7 +60,7 @@ type Config struct {
 	// Rule identifies the policy rule of a request's caller.
 	Rule func(context.Context) string
 	// Quota returns the quota of a request's caller for a lease, or nil.
-	Quota func(ctx context.Context, lease string) *leases.Quota
+	Quota func(ctx context.Context, lease string) *quotas.Quota
 	// Sites returns the site of each member, whether or not it is reachable.
 	Sites func() []string
 	Rules rules.Set
@@ -84,7 +85,7 @@ var _ runs.Backend = (*Store)(nil)
 // New returns a Store. Its writes to the list of jobs may outlast their requests, and end with ctx.
 func New(ctx context.Context, cfg Config) *Store {
 	if cfg.Quota == nil {
-		cfg.Quota = func(context.Context, string) *leases.Quota { return nil }
+		cfg.Quota = func(context.Context, string) *quotas.Quota { return nil }
 	}
 	if cfg.Rule == nil {
 		cfg.Rule = func(context.Context) string { return "" }

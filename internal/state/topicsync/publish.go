@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -211,8 +212,8 @@ func (r *Replica) discardedByAll(l *log) vclock.Context {
 func (r *Replica) SetTotal(bytes uint64) { r.cfg.Total = bytes }
 
 // TotalUse returns the use of Config.Total.
-func (r *Replica) TotalUse() leases.QuotaUse {
-	return leases.QuotaUse{
+func (r *Replica) TotalUse() quotas.Use {
+	return quotas.Use{
 		Resource: "bytes in all topics", Used: int(r.bytes), Limit: int(r.cfg.Total),
 		Flag: leases.MemoryFlag("--topic-total-bytes", r.cfg.Total, topics.DefaultTotal),
 	}
@@ -220,7 +221,7 @@ func (r *Replica) TotalUse() leases.QuotaUse {
 
 // checkLimits enforces the limits across all topics. A message can evict only from its own topic. A
 // topic with no retained messages counts only against topics.MaxTopicNames.
-func (r *Replica) checkLimits(l *log, m *topics.Message, q *leases.Quota) error {
+func (r *Replica) checkLimits(l *log, m *topics.Message, q *quotas.Quota) error {
 	if isReserved(l.topic) {
 		return nil
 	}
@@ -230,7 +231,7 @@ func (r *Replica) checkLimits(l *log, m *topics.Message, q *leases.Quota) error 
 			return &leases.ExhaustedError{Resource: "topics", Limit: uint64(r.cfg.Topics), Flag: "--max-topics"}
 		}
 		if l.has.IsEmpty() && known >= topics.MaxTopicNames {
-			return &leases.ExhaustedError{Resource: leases.QuotaTopicNames, Limit: topics.MaxTopicNames}
+			return &leases.ExhaustedError{Resource: quotas.TopicNames, Limit: topics.MaxTopicNames}
 		}
 	}
 
@@ -244,28 +245,28 @@ func (r *Replica) checkLimits(l *log, m *topics.Message, q *leases.Quota) error 
 	}
 
 	known, kept, used := r.countTopics(q)
-	err := q.Check(leases.QuotaTopicBytes, used+int(total-r.bytes), int(r.cfg.Total))
+	err := q.Check(quotas.TopicBytes, used+int(total-r.bytes), int(r.cfg.Total))
 	if len(l.records) == 0 {
-		err = cmp.Or(err, q.Check(leases.QuotaTopics, kept+1, r.cfg.Topics))
+		err = cmp.Or(err, q.Check(quotas.Topics, kept+1, r.cfg.Topics))
 	}
 	if l.has.IsEmpty() {
-		err = cmp.Or(err, q.Check(leases.QuotaTopicNames, known+1, topics.MaxTopicNames))
+		err = cmp.Or(err, q.Check(quotas.TopicNames, known+1, topics.MaxTopicNames))
 	}
 	return err
 }
 
 // QuotaUse returns the use of topics under q's names.
-func (r *Replica) QuotaUse(q *leases.Quota) []leases.QuotaUse {
+func (r *Replica) QuotaUse(q *quotas.Quota) []quotas.Use {
 	known, kept, used := r.countTopics(q)
-	return []leases.QuotaUse{
-		q.Use(leases.QuotaTopicNames, known, topics.MaxTopicNames), q.Use(leases.QuotaTopics, kept, r.cfg.Topics),
-		q.Use(leases.QuotaTopicBytes, used, int(r.cfg.Total)),
+	return []quotas.Use{
+		q.Use(quotas.TopicNames, known, topics.MaxTopicNames), q.Use(quotas.Topics, kept, r.cfg.Topics),
+		q.Use(quotas.TopicBytes, used, int(r.cfg.Total)),
 	}
 }
 
 // countTopics counts the unreserved topics that ever had a message, those that retain one, and their
 // bytes. It counts only q's names unless q is nil.
-func (r *Replica) countTopics(q *leases.Quota) (known, kept, used int) {
+func (r *Replica) countTopics(q *quotas.Quota) (known, kept, used int) {
 	for name, l := range r.logs {
 		if isReserved(name) || l.has.IsEmpty() || q != nil && !q.Match(name) {
 			continue

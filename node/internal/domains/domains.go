@@ -19,6 +19,7 @@ import (
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/delegation"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
@@ -158,7 +159,7 @@ func (m *Manager) Find(ctx context.Context, name string) (*Domain, error) {
 // Take is like Find, but takes a free domain. It redirects to the site that the domain is pinned
 // to, or to another member if this one is stopping or has too many domains. If all have, the error is
 // leases.ErrExhausted. So it is if this member has all the domains that quota allows.
-func (m *Manager) Take(ctx context.Context, name string, quota *leases.Quota) (*Domain, error) {
+func (m *Manager) Take(ctx context.Context, name string, quota *quotas.Quota) (*Domain, error) {
 	for {
 		if d, err := m.Find(ctx, name); d != nil || err != nil {
 			return d, err
@@ -167,7 +168,7 @@ func (m *Manager) Take(ctx context.Context, name string, quota *leases.Quota) (*
 			return nil, m.redirect(name, pinned[0].Address)
 		}
 		d, _, err := m.start(Handover{Ref: leases.Ref{Name: name}}, m.cfg.MaxDomains, quota)
-		if _, overQuota := errors.AsType[*leases.QuotaError](err); overQuota {
+		if _, overQuota := errors.AsType[*quotas.Error](err); overQuota {
 			return nil, err
 		}
 		if err == nil {
@@ -255,7 +256,7 @@ func (m *Manager) withRoom(domain string) (Member, bool) {
 }
 
 // start begins a delegation. If the node already has one for the domain, it returns that and false.
-func (m *Manager) start(from Handover, limit int, quota *leases.Quota) (d *Domain, started bool, err error) {
+func (m *Manager) start(from Handover, limit int, quota *quotas.Quota) (d *Domain, started bool, err error) {
 	self, _ := m.cfg.Cluster.Members()
 	ttl := max(m.cfg.Cluster.DomainTTL(), from.TTL)
 	m.mu.Lock()
@@ -277,7 +278,7 @@ func (m *Manager) start(from Handover, limit int, quota *leases.Quota) (d *Domai
 			need++
 		}
 	}
-	if err := quota.Check(leases.QuotaDomains, need, m.cfg.MaxDomains); err != nil {
+	if err := quota.Check(quotas.Domains, need, m.cfg.MaxDomains); err != nil {
 		return nil, false, err
 	}
 
@@ -312,9 +313,9 @@ func (m *Manager) Status() (all []Status) {
 }
 
 // QuotaUse returns the use of leases in each domain that this node serves, in total and by quotas.
-func (m *Manager) QuotaUse(quotas []*leases.Quota) (all []leases.QuotaUse) {
+func (m *Manager) QuotaUse(ruleQuotas []*quotas.Quota) (all []quotas.Use) {
 	for _, d := range m.served() {
-		all = append(all, d.Lessor.QuotaUse(quotas)...)
+		all = append(all, d.Lessor.QuotaUse(ruleQuotas)...)
 	}
 	return all
 }

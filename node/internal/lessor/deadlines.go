@@ -4,6 +4,7 @@ import (
 	"container/heap"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
@@ -37,7 +38,7 @@ type deadlineTracker struct {
 
 // quotaCount is the number of leases with one of a quota's names.
 type quotaCount struct {
-	quota *leases.Quota
+	quota *quotas.Quota
 	n     int
 }
 
@@ -93,7 +94,7 @@ func (t *deadlineTracker) count(name string, n int) {
 
 // matching returns the number of leases with one of q's names. Only the first call for those names
 // visits every lease.
-func (t *deadlineTracker) matching(q *leases.Quota) (n int) {
+func (t *deadlineTracker) matching(q *quotas.Quota) (n int) {
 	for _, c := range t.byQuota {
 		if slices.Equal(c.quota.Names, q.Names) { // each reload of the policy creates new quotas
 			return c.n

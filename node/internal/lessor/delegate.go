@@ -7,6 +7,7 @@ import (
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/delegation"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/await"
@@ -45,7 +46,7 @@ func (le *Lessor) ServeDelegate(ctx context.Context, op table.Op, proof leases.P
 	return resp
 }
 
-func noQuota(string) *leases.Quota { return nil }
+func noQuota(string) *quotas.Quota { return nil }
 
 func single(results []error, err error) error {
 	if err != nil {

@@ -3,6 +3,7 @@ package lessor
 import (
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -19,7 +20,7 @@ type domainSession struct {
 
 // Open is like Lessor.Open, but the session also has the direct path.
 func (d *Domain) Open(
-	id leases.ID, info leases.Info, events func(leases.Event), quota func(name string) *leases.Quota,
+	id leases.ID, info leases.Info, events func(leases.Event), quota func(name string) *quotas.Quota,
 ) (leases.Session, error) {
 	info.MaxTTL = d.cfg.Limits.TTL // a low TTL ceiling may keep it below the member's setting
 	s, err := d.Lessor.Open(id, info, events, quota)

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
@@ -32,7 +33,7 @@ func startDomain(t *testing.T) (*Domain, *domainSession) {
 	d.Init(ctx)
 	d.Run(ctx, &running)
 	t.Cleanup(func() { cancel(); running.Wait() })
-	s, err := d.Open(leases.NewID(), leases.Info{}, func(leases.Event) {}, func(string) *leases.Quota { return nil })
+	s, err := d.Open(leases.NewID(), leases.Info{}, func(leases.Event) {}, func(string) *quotas.Quota { return nil })
 	if err != nil {
 		t.Fatal(err)
 	}

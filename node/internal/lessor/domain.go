@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -100,7 +101,7 @@ func (d *Domain) Freeze(onlyEmpty bool) (held []*leases.Lease, frozen bool) {
 
 // QuotaUse returns the use of the domain's leases by all clients, and by each of quotas that limits
 // it. The result omits the domain's name, because not every reader of a status may see it.
-func (d *Domain) QuotaUse(quotas []*leases.Quota) []leases.QuotaUse {
+func (d *Domain) QuotaUse(ruleQuotas []*quotas.Quota) []quotas.Use {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	t := &d.r.deadlines
@@ -110,10 +111,10 @@ func (d *Domain) QuotaUse(quotas []*leases.Quota) []leases.QuotaUse {
 		flag = "the number of domains in use"
 	}
 
-	all := []leases.QuotaUse{{Resource: leases.QuotaDomainLeases, Used: len(t.byName), Limit: limit, Flag: flag}}
-	for _, q := range quotas {
+	all := []quotas.Use{{Resource: quotas.DomainLeases, Used: len(t.byName), Limit: limit, Flag: flag}}
+	for _, q := range ruleQuotas {
 		if d.r.limitedBy(q) && q.Match(d.domain) {
-			all = append(all, q.Use(leases.QuotaDomainLeases, t.matching(q), limit))
+			all = append(all, q.Use(quotas.DomainLeases, t.matching(q), limit))
 		}
 	}
 	return all
@@ -125,7 +126,7 @@ func (r *domainReplicator) maxLeases() int {
 
 // limitedBy reports whether q allows only part of the domain's leases. A rule for the whole domain
 // keeps all of them, because its quota of domains already leaves room for others.
-func (r *domainReplicator) limitedBy(q *leases.Quota) bool { return q.Partial() && !q.Covers(r.names) }
+func (r *domainReplicator) limitedBy(q *quotas.Quota) bool { return q.Partial() && !q.Covers(r.names) }
 
 // checkQuota rejects a new lease beyond op's quota. Unlike checkMemory, it ignores the rule's
 // acquires in flight, because those are for other tables. The caller must hold mu.
@@ -133,7 +134,7 @@ func (r *domainReplicator) checkQuota(op *table.Op) error {
 	if !r.limitedBy(op.Quota) || op.Kind != table.KindAcquire || r.deadlines.byName[op.Name] != nil {
 		return nil
 	}
-	return op.Quota.Check(leases.QuotaDomainLeases, r.deadlines.matching(op.Quota)+1, r.maxLeases())
+	return op.Quota.Check(quotas.DomainLeases, r.deadlines.matching(op.Quota)+1, r.maxLeases())
 }
 
 func (r *domainReplicator) unused() (n, epoch uint32) {

@@ -20,6 +20,7 @@ import (
 
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/protocol/proof"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/testing/bubble"
@@ -178,7 +179,7 @@ func openSession(t *testing.T, le *Lessor) *session {
 
 // open is Open with the concrete session type.
 func (le *Lessor) open(id leases.ID, info leases.Info, events func(leases.Event)) (*session, error) {
-	opened, err := le.Open(id, info, events, func(string) *leases.Quota { return nil })
+	opened, err := le.Open(id, info, events, func(string) *quotas.Quota { return nil })
 	s, _ := opened.(*session)
 	return s, err
 }

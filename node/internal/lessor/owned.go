@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
@@ -57,7 +58,7 @@ func (r *ownedTable) applied(kind table.Kind, result *table.Result) {
 const memoryFlag = "the members' memory limit"
 
 // checkMemory rejects a new lease beyond Limits.Leases, or quota's part of it. The caller must hold mu.
-func (r *ownedTable) checkMemory(op *table.Op, quota *leases.Quota) error {
+func (r *ownedTable) checkMemory(op *table.Op, quota *quotas.Quota) error {
 	t := &r.deadlines
 	limit := r.lessor.cfg.Limits.Leases
 	switch {
@@ -69,10 +70,10 @@ func (r *ownedTable) checkMemory(op *table.Op, quota *leases.Quota) error {
 	case !quota.Partial():
 		return nil
 	}
-	return quota.Check(leases.QuotaLeases, t.matching(quota)+quota.Used(leases.CountInflight), limit)
+	return quota.Check(quotas.Leases, t.matching(quota)+quota.Used(quotas.CountInflight), limit)
 }
 
-func countMatching(q *leases.Quota, held []*leases.Lease) int {
+func countMatching(q *quotas.Quota, held []*leases.Lease) int {
 	return len(slices.DeleteFunc(slices.Clone(held), func(l *leases.Lease) bool { return !q.Match(l.Name) }))
 }
 

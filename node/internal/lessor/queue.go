@@ -10,6 +10,7 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/fallback"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
@@ -28,7 +29,7 @@ type waitQueue struct {
 type pendingAcquire struct {
 	leases.AcquireRequest
 	request
-	quota    *leases.Quota
+	quota    *quotas.Quota
 	seq      uint64        // arrival order within this lessor
 	id       leases.ID     // the waiter ID; set when it is first queued
 	waited   bool          // it has been queued
@@ -86,7 +87,7 @@ func (le *Lessor) enqueue(c *pendingAcquire) error {
 			Resource: "in-flight acquires", Limit: uint64(le.cfg.Limits.Inflight), Flag: "--max-inflight-acquires",
 		}
 	case first:
-		if err := c.quota.CheckRoom(leases.CountInflight, le.cfg.Limits.Inflight); err != nil {
+		if err := c.quota.CheckRoom(quotas.CountInflight, le.cfg.Limits.Inflight); err != nil {
 			return err
 		}
 		le.submit(q, c)
@@ -108,7 +109,7 @@ func (le *Lessor) addWaiter(q *waitQueue, c *pendingAcquire) error {
 			Resource: "total waiters", Limit: uint64(le.cfg.Limits.Waiters), Flag: "--max-waiters",
 		}
 	}
-	if err := c.quota.CheckRoom(leases.CountWaiters, le.cfg.Limits.Waiters); err != nil {
+	if err := c.quota.CheckRoom(quotas.CountWaiters, le.cfg.Limits.Waiters); err != nil {
 		return err
 	}
 
@@ -133,7 +134,7 @@ func (le *Lessor) insert(q *waitQueue, c *pendingAcquire) {
 
 	q.byAttempt[c.key()] = c
 	le.waiters++
-	c.quota.Add(leases.CountWaiters, 1)
+	c.quota.Add(quotas.CountWaiters, 1)
 	le.ttls.add(c.TTL)
 	if len(q.waiting) == 1 {
 		le.replicator.setHasWaiters(c.Name, true)
@@ -161,7 +162,7 @@ func (le *Lessor) removeAt(q *waitQueue, i int) *pendingAcquire {
 
 	delete(q.byAttempt, c.key())
 	le.waiters--
-	c.quota.Add(leases.CountWaiters, -1)
+	c.quota.Add(quotas.CountWaiters, -1)
 	le.ttls.remove(c.TTL)
 	if len(q.waiting) == 0 {
 		le.replicator.setHasWaiters(c.Name, false)
@@ -336,12 +337,12 @@ func (le *Lessor) submit(q *waitQueue, c *pendingAcquire) {
 func (le *Lessor) proposeGrant(op table.Op, callback fsm.Callback) {
 	le.inflight++
 	le.ttls.add(op.TTL)
-	op.Quota.Add(leases.CountInflight, 1)
+	op.Quota.Add(quotas.CountInflight, 1)
 	ttl := op.TTL
 	quota := op.Quota // avoids capturing all of op
 	le.propose(op, func(r table.Result, err error) {
 		le.inflight--
-		quota.Add(leases.CountInflight, -1)
+		quota.Add(quotas.CountInflight, -1)
 		le.ttls.remove(ttl)
 		callback(r, err)
 	})
@@ -410,7 +411,7 @@ func (le *Lessor) finishAcquire(q *waitQueue, r table.Result, err error) {
 // isTransient reports whether err is temporary, such as a busy Raft leader or shard. Such errors
 // must not empty the queue. The caller must hold mu.
 func (le *Lessor) isTransient(c *pendingAcquire, err error) bool {
-	switch _, overQuota := errors.AsType[*leases.QuotaError](err); {
+	switch _, overQuota := errors.AsType[*quotas.Error](err); {
 	case le.ctx.Err() != nil, overQuota: // the latter must not hold up the waiters of other rules
 		return false
 	case errors.Is(err, leases.ErrGrace): // the grace period has ended here but not yet in the shard

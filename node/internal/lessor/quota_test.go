@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
@@ -17,11 +18,11 @@ import (
 )
 
 // tenantQuota has room for two small leases in a shard of leases.MinShardBytes, which holds three.
-var tenantQuota = &leases.Quota{Rule: "tenant", Names: []leases.Pattern{"t/*"}, Percent: 70, MaxTTL: time.Minute}
+var tenantQuota = &quotas.Quota{Rule: "tenant", Names: []leases.Pattern{"t/*"}, Percent: 70, MaxTTL: time.Minute}
 
 func openTenant(t *testing.T, le *Lessor) *session {
 	s := openSession(t, le)
-	s.quota = func(string) *leases.Quota { return tenantQuota }
+	s.quota = func(string) *quotas.Quota { return tenantQuota }
 	return s
 }
 
@@ -38,7 +39,7 @@ func inFirstShard(shards leases.Shards, prefix string, n int) (all []leases.Acqu
 
 func wantOverQuota(t *testing.T, what string, err error) {
 	t.Helper()
-	if _, ok := errors.AsType[*leases.QuotaError](err); !ok || !errors.Is(err, leases.ErrExhausted) {
+	if _, ok := errors.AsType[*quotas.Error](err); !ok || !errors.Is(err, leases.ErrExhausted) {
 		t.Errorf("%s: got %v, want the quota", what, err)
 	}
 }
@@ -66,7 +67,7 @@ func testQuota(t *testing.T, shards leases.Shards, first, second *Lessor, settle
 	if got := acquire(openSession(t, second), inFirstShard(shards, "other/", 1)[0]); got.err != nil {
 		t.Errorf("another client: %v", got.err)
 	}
-	if u := second.QuotaUse([]*leases.Quota{tenantQuota})[0]; u.Ratio() < 0.8 || u.Ratio() > 1 {
+	if u := second.QuotaUse([]*quotas.Quota{tenantQuota})[0]; u.Ratio() < 0.8 || u.Ratio() > 1 {
 		t.Errorf("got the use %+v, want it almost full", u)
 	}
 
@@ -87,9 +88,9 @@ func testQuota(t *testing.T, shards leases.Shards, first, second *Lessor, settle
 func TestQuotaOfWaitersAndAcquiresInFlight(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		le, log, _ := startLessorWith(t, func(c *Config, _ *RaftConfig) { c.Limits.Inflight, c.Limits.Waiters = 4, 4 })
-		quota := &leases.Quota{Rule: "tenant", Percent: 50, MaxTTL: time.Minute}
+		quota := &quotas.Quota{Rule: "tenant", Percent: 50, MaxTTL: time.Minute}
 		tenant, other := openSession(t, le), openSession(t, le)
-		tenant.quota = func(string) *leases.Quota { return quota }
+		tenant.quota = func(string) *quotas.Quota { return quota }
 		acquire := func(s *session, name string) <-chan acquireResult {
 			c := newRequest(leases.Forever)
 			c.Name = name
@@ -162,10 +163,10 @@ func TestReclaimsOfEndedLeasesLeaveRoomForOthers(t *testing.T) {
 
 func TestLeasesWithoutShardsAreLimited(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		quota := &leases.Quota{Rule: "t", Names: []leases.Pattern{"t/*"}, Percent: 50, MaxTTL: time.Minute}
+		quota := &quotas.Quota{Rule: "t", Names: []leases.Pattern{"t/*"}, Percent: 50, MaxTTL: time.Minute}
 		le, log, _ := startLessorWith(t, func(c *Config, _ *RaftConfig) { c.Limits.Leases = 4 })
 		tenant, other := openSession(t, le), openSession(t, le)
-		tenant.quota = func(string) *leases.Quota { return quota }
+		tenant.quota = func(string) *quotas.Quota { return quota }
 		start := func(s *session, name string, wait time.Duration) <-chan acquireResult {
 			c := newRequest(wait)
 			c.Name = name
@@ -193,7 +194,7 @@ func TestLeasesWithoutShardsAreLimited(t *testing.T) {
 		if err := acquire(other, "c").err; !errors.Is(err, leases.ErrExhausted) {
 			t.Errorf("got %v, want the cluster's limit", err)
 		}
-		if use := le.QuotaUse([]*leases.Quota{quota}); len(use) != 1 || use[0].Ratio() != 1 {
+		if use := le.QuotaUse([]*quotas.Quota{quota}); len(use) != 1 || use[0].Ratio() != 1 {
 			t.Errorf("got the use %+v, want it full", use)
 		}
 
@@ -226,10 +227,10 @@ func TestLeasesInADomainAreLimited(t *testing.T) {
 }
 
 // openInDomain returns a session whose rule has 50% and one pattern.
-func openInDomain(t *testing.T, d *Domain, names leases.Pattern) (*domainSession, *leases.Quota) {
+func openInDomain(t *testing.T, d *Domain, names leases.Pattern) (*domainSession, *quotas.Quota) {
 	t.Helper()
-	q := &leases.Quota{Rule: string(names), Names: []leases.Pattern{names}, Percent: 50, MaxTTL: time.Minute}
-	s, err := d.Open(leases.NewID(), leases.Info{}, func(leases.Event) {}, func(string) *leases.Quota { return q })
+	q := &quotas.Quota{Rule: string(names), Names: []leases.Pattern{names}, Percent: 50, MaxTTL: time.Minute}
+	s, err := d.Open(leases.NewID(), leases.Info{}, func(leases.Event) {}, func(string) *quotas.Quota { return q })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -247,7 +248,7 @@ func TestQuotaInASharedDomain(t *testing.T) {
 			c.Name = name
 			return received(t, goAcquire(t.Context(), tenant.session, c)).err
 		}
-		quota.Add(leases.CountInflight, 10)               // outside the domain
+		quota.Add(quotas.CountInflight, 10)               // outside the domain
 		first := acquireNow(other, "@d/t/1", time.Minute) // it counts, although its holder has no quota
 		if err := acquire("@d/t/2"); err != nil {
 			t.Fatalf("within the quota: %v", err)
@@ -259,8 +260,8 @@ func TestQuotaInASharedDomain(t *testing.T) {
 		if acquireNow(other, "@d/other", time.Minute).Token == 0 {
 			t.Error("another client was refused")
 		}
-		elsewhere := &leases.Quota{Names: []leases.Pattern{"@e/t/*"}, Percent: 50}
-		use := d.QuotaUse([]*leases.Quota{quota, elsewhere})
+		elsewhere := &quotas.Quota{Names: []leases.Pattern{"@e/t/*"}, Percent: 50}
+		use := d.QuotaUse([]*quotas.Quota{quota, elsewhere})
 		if len(use) != 2 || use[0].Ratio() != 0.75 || use[1].Ratio() != 1 {
 			t.Errorf("got the use %+v, want 3 of 4 in all, and the rule's part full", use)
 		}
@@ -281,7 +282,7 @@ func TestRuleForAWholeDomainMayFillIt(t *testing.T) {
 			for i := range 4 {
 				acquireNow(s, fmt.Sprint("@d/", i), time.Minute)
 			}
-			if use := d.QuotaUse([]*leases.Quota{quota}); len(use) != 1 || use[0].Ratio() != 1 {
+			if use := d.QuotaUse([]*quotas.Quota{quota}); len(use) != 1 || use[0].Ratio() != 1 {
 				t.Errorf("%s: got the use %+v, want only a full domain", names, use)
 			}
 		})

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 )
@@ -137,24 +138,24 @@ func (le *Lessor) Stats() Stats {
 
 // QuotaUse returns the use of each quota, in its fullest shard if any, from local state that may be stale.
 // In fallback mode, that includes each rule's wait for the arbiter.
-func (le *Lessor) QuotaUse(quotas []*leases.Quota) []leases.QuotaUse {
-	all := le.leaseUse(quotas)
+func (le *Lessor) QuotaUse(ruleQuotas []*quotas.Quota) []quotas.Use {
+	all := le.leaseUse(ruleQuotas)
 	if r, ok := le.replicator.(*fallbackReplicator); ok {
 		all = append(all, r.replicator.QuotaUse()...)
 	}
 	return all
 }
 
-func (le *Lessor) leaseUse(quotas []*leases.Quota) (all []leases.QuotaUse) {
+func (le *Lessor) leaseUse(ruleQuotas []*quotas.Quota) (all []quotas.Use) {
 	shards, _ := le.replicator.shards()
-	if len(quotas) == 0 || shards.Count == 0 && le.cfg.Limits.Leases == 0 {
+	if len(ruleQuotas) == 0 || shards.Count == 0 && le.cfg.Limits.Leases == 0 {
 		return nil
 	}
 
 	held := le.replicator.all()
-	for _, q := range quotas {
+	for _, q := range ruleQuotas {
 		if shards.Count == 0 {
-			all = append(all, q.Use(leases.QuotaLeases, countMatching(q, held), le.cfg.Limits.Leases))
+			all = append(all, q.Use(quotas.Leases, countMatching(q, held), le.cfg.Limits.Leases))
 			continue
 		}
 		used := make([]int, shards.Count)
@@ -163,7 +164,7 @@ func (le *Lessor) leaseUse(quotas []*leases.Quota) (all []leases.QuotaUse) {
 				used[shards.Of(l.Name)] += table.Cost(l.Name, l.Owner, l.Attributes)
 			}
 		}
-		all = append(all, q.Use(leases.QuotaShardBytes, slices.Max(used), int(shards.Bytes)))
+		all = append(all, q.Use(quotas.ShardBytes, slices.Max(used), int(shards.Bytes)))
 	}
 	return all
 }

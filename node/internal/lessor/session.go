@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/await"
 )
@@ -15,7 +16,7 @@ type session struct {
 	id     leases.ID
 	info   leases.Info
 	events func(leases.Event)
-	quota  func(name string) *leases.Quota
+	quota  func(name string) *quotas.Quota
 
 	ctx    context.Context // ends when the session closes or the lessor stops
 	cancel context.CancelCauseFunc
@@ -35,7 +36,7 @@ const maxQueuedEvents = 4096
 // Open starts a session. events is called for one event at a time. quota returns the client's
 // quota for a name, or nil.
 func (le *Lessor) Open(
-	id leases.ID, info leases.Info, events func(leases.Event), quota func(name string) *leases.Quota,
+	id leases.ID, info leases.Info, events func(leases.Event), quota func(name string) *quotas.Quota,
 ) (leases.Session, error) {
 	if r, ok := le.replicator.(*fallbackReplicator); ok {
 		info.Shards = r.config.Shards.Count

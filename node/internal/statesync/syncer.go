@@ -11,11 +11,11 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/state/checkpointsync"
 	"github.com/coordd/coordd/internal/state/topicsync"
-	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/disk/savefile"
 	"github.com/coordd/coordd/tokens"
@@ -344,7 +344,7 @@ func (s *Syncer) Status() Status {
 }
 
 // QuotaUse returns the use of checkpoints by the rules in acquire, of topics by those in publish, and of both totals.
-func (s *Syncer) QuotaUse(acquire, publish []*leases.Quota) (all []leases.QuotaUse) {
+func (s *Syncer) QuotaUse(acquire, publish []*quotas.Quota) (all []quotas.Use) {
 	s.links.locked(func() {
 		all = append(all, s.checkpoints.Store().TotalUse(), s.topics.TotalUse())
 		if names := s.links.lowerMembers(); names != nil {

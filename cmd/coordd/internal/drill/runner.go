@@ -12,10 +12,10 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/drill/links"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/history"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 // runner holds the cluster, the clients and the recorded data for one run of a drill. Unless noted

@@ -21,8 +21,8 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/servecmd"
 	"github.com/coordd/coordd/internal/config/configfile"
 	"github.com/coordd/coordd/internal/pki"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 // fixture is a cluster file in the working directory, with one fake table.

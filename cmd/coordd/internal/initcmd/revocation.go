@@ -12,7 +12,7 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/pki"
-	"github.com/coordd/coordd/transport/auth"
+	"github.com/coordd/coordd/internal/rpc/auth"
 )
 
 // revokedDir has a certificate for each revoked key. Every policy that init writes lists their keys.

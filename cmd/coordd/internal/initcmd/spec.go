@@ -24,8 +24,8 @@ import (
 	"github.com/coordd/coordd/internal/config/memberconfig"
 	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/pki"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 // spec is a validated cluster file.

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/leases"
 )
@@ -120,10 +121,10 @@ func (c *Caller) Within(verb Verb, prefix string) (parts []leases.Pattern) {
 
 // Quota returns the limits of the last rule that lets c acquire a name, or a name in a domain. It is
 // nil if the policy does not apply to c.
-func (c *Caller) Quota(name string) *leases.Quota { return c.QuotaFor(Acquire, name) }
+func (c *Caller) Quota(name string) *quotas.Quota { return c.QuotaFor(Acquire, name) }
 
 // QuotaFor is like Quota for any verb.
-func (c *Caller) QuotaFor(verb Verb, name string) *leases.Quota {
+func (c *Caller) QuotaFor(verb Verb, name string) *quotas.Quota {
 	if c == nil {
 		return nil
 	}
@@ -137,7 +138,7 @@ func (c *Caller) QuotaFor(verb Verb, name string) *leases.Quota {
 
 // OwnQuota returns the quota for what has no name, such as a connection. It is that of c's first rule
 // with less than 100%, or nil.
-func (c *Caller) OwnQuota() *leases.Quota {
+func (c *Caller) OwnQuota() *quotas.Quota {
 	if c == nil {
 		return nil
 	}

@@ -44,7 +44,7 @@ var exempt = []struct{ labels, reason string }{
 // counterexamples returns the S and V labels in the protocol rationale.
 func counterexamples(t *testing.T) map[string]bool {
 	t.Helper()
-	text, err := os.ReadFile("../../docs/design/protocol-rationale.md")
+	text, err := os.ReadFile("../../../docs/design/protocol-rationale.md")
 	if err != nil {
 		t.Fatal(err)
 	}

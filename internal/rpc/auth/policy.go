@@ -24,6 +24,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/leases"
 )
@@ -77,9 +78,9 @@ type rule struct {
 	MaxPercent *int             `yaml:"max-percent"`
 	MaxTTL     *time.Duration   `yaml:"max-ttl"`
 
-	quota *leases.Quota
+	quota *quotas.Quota
 	// readerQuota is for the subjects of a rule that reads all names, if they may do nothing else.
-	readerQuota *leases.Quota
+	readerQuota *quotas.Quota
 }
 
 // The limits of a rule that does not cover all names. The TTL is the default TTL ceiling, so it
@@ -92,8 +93,8 @@ const (
 // grants is what the rules allow one subject.
 type grants struct {
 	names  verbNames
-	quotas map[Verb][]*leases.Quota // of its rules, in the file's order
-	own    *leases.Quota            // see Caller.OwnQuota
+	quotas map[Verb][]*quotas.Quota // of its rules, in the file's order
+	own    *quotas.Quota            // see Caller.OwnQuota
 }
 
 // verbNames lists the patterns of each verb, as returned by disjoint.
@@ -101,7 +102,7 @@ type verbNames map[Verb][]leases.Pattern
 
 var (
 	defaultGrants = grants{names: verbNames{Read: {"*"}, Acquire: {"*"}, Publish: {"*"}}}
-	unknownQuota  = &leases.Quota{Percent: 1} // for the connections of certificates without a rule
+	unknownQuota  = &quotas.Quota{Percent: 1} // for the connections of certificates without a rule
 	memberGrants  = grants{names: verbNames{Read: {"*"}, Acquire: {"*"}, Publish: {"*"}, Admin: {"*"}}}
 )
 
@@ -110,7 +111,7 @@ func (g grants) equal(o grants) bool {
 		slices.EqualFunc(g.quotas[Acquire], o.quotas[Acquire], sameLimits)
 }
 
-func sameLimits(a, b *leases.Quota) bool {
+func sameLimits(a, b *quotas.Quota) bool {
 	return a == b || a != nil && b != nil && a.Rule == b.Rule && a.Percent == b.Percent && a.MaxTTL == b.MaxTTL
 }
 
@@ -336,7 +337,7 @@ func (r *rule) setQuota(shared bool) error {
 		return leases.Invalidf("max-ttl", ttl.String(), "%v to %v", leases.MinTTL, leases.MaxTTL)
 	}
 
-	quota := func(percent int) *leases.Quota {
+	quota := func(percent int) *quotas.Quota {
 		q := admission.NewQuota(percent)
 		q.Rule, q.ID, q.Names, q.MaxTTL = fmt.Sprint(names), fmt.Sprint(r.Subjects, names), names, ttl
 		return q
@@ -351,14 +352,14 @@ func (r *rule) setQuota(shared bool) error {
 
 // NewSharedQuota returns a quota for all clients whose OwnQuota is nil. It refuses nothing, but limits
 // their calls in progress, so that they cannot starve Raft and the arbiter's calls.
-func NewSharedQuota() *leases.Quota {
+func NewSharedQuota() *quotas.Quota {
 	q := admission.NewQuota(100)
 	q.Rule = "(max-percent 100)"
 	return q
 }
 
 // Quotas returns the quotas below 100% of the rules that list verb. Read selects all rules.
-func (p *Policy) Quotas(verb Verb) (all []*leases.Quota) {
+func (p *Policy) Quotas(verb Verb) (all []*quotas.Quota) {
 	if p == nil {
 		return nil
 	}
@@ -371,7 +372,7 @@ func (p *Policy) Quotas(verb Verb) (all []*leases.Quota) {
 }
 
 // QuotaOf returns the last quota below 100% whose rule allows acquiring name, or nil.
-func (p *Policy) QuotaOf(name string) *leases.Quota {
+func (p *Policy) QuotaOf(name string) *quotas.Quota {
 	if p == nil {
 		return nil
 	}
@@ -420,8 +421,8 @@ func (v *version) grants(subject string) grants {
 		return g
 	}
 
-	g := grants{names: verbNames{}, quotas: map[Verb][]*leases.Quota{}}
-	var reader *leases.Quota
+	g := grants{names: verbNames{}, quotas: map[Verb][]*quotas.Quota{}}
+	var reader *quotas.Quota
 	for _, r := range v.rules {
 		if !r.matches(subject) {
 			continue

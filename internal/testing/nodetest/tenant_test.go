@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -226,13 +227,13 @@ func TestTenantStopsNoOtherJobInFallbackMode(t *testing.T) {
 }
 
 func (l *loadTest) checkTenantIsNamed(nodes ...int) {
-	var all []leases.QuotaUse
+	var all []quotas.Use
 	for _, i := range nodes {
 		s := l.Node(i).Status()
 		all = append(append(all, s.FullestQuota), s.OtherFullQuotas...)
 	}
-	if !slices.ContainsFunc(all, func(u leases.QuotaUse) bool {
-		return u.Rule == "[tenant/*]" && u.Resource == leases.QuotaArbiterWait && u.Ratio() >= 1
+	if !slices.ContainsFunc(all, func(u quotas.Use) bool {
+		return u.Rule == "[tenant/*]" && u.Resource == quotas.ArbiterWait && u.Ratio() >= 1
 	}) {
 		l.Violationf("status shows %+v, want the tenant's wait for the arbiter", all)
 	}

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/pki"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/transport"
-	"github.com/coordd/coordd/transport/auth"
 )
 
 const certLifetime = 24 * time.Hour

@@ -1,4 +1,5 @@
-package leases
+// Package quotas limits the part of a member's resources that one rule of the access policy may use.
+package quotas
 
 import (
 	"fmt"
@@ -7,15 +8,17 @@ import (
 	"time"
 
 	"golang.org/x/sync/semaphore"
+
+	"github.com/coordd/coordd/leases"
 )
 
 // Quota is the part of the shared resources that one policy rule may use. It is safe for concurrent
 // use, and its fields must not change. A nil *Quota has no limits.
 type Quota struct {
-	Rule    string    // the rule's names as text, which identifies it in messages
-	ID      string    // its subjects and names, which tell it from another rule for the same names
-	Names   []Pattern // disjoint
-	Percent int       // of each resource, from 1 to 100
+	Rule    string           // the rule's names as text, which identifies it in messages
+	ID      string           // its subjects and names, which tell it from another rule for the same names
+	Names   []leases.Pattern // disjoint
+	Percent int              // of each resource, from 1 to 100
 	MaxTTL  time.Duration
 
 	// Semaphores for the rule's calls in progress on this member. Further calls wait. The
@@ -74,17 +77,17 @@ var counterNames = [...]string{
 
 // The resources that a Quota limits.
 const (
-	QuotaShardBytes      = "bytes of leases in one shard"
-	QuotaLeases          = "leases without an arbiter"
-	QuotaArbiterWait     = "milliseconds of waiting for the arbiter in fallback mode"
-	QuotaClients         = "connected clients" // part of the gRPC and HTTP APIs
-	QuotaDomains         = "domains on one member"
-	QuotaDomainLeases    = "leases in one domain"
-	QuotaJobs            = "scheduled jobs in one shard of the list"
-	QuotaCheckpointBytes = "bytes of checkpoints"
-	QuotaTopics          = "topics"
-	QuotaTopicNames      = "topic names, including expired topics"
-	QuotaTopicBytes      = "bytes of topics"
+	ShardBytes      = "bytes of leases in one shard"
+	Leases          = "leases without an arbiter"
+	ArbiterWait     = "milliseconds of waiting for the arbiter in fallback mode"
+	Clients         = leases.ResourceClients
+	Domains         = "domains on one member"
+	DomainLeases    = "leases in one domain"
+	Jobs            = "scheduled jobs in one shard of the list"
+	CheckpointBytes = "bytes of checkpoints"
+	Topics          = "topics"
+	TopicNames      = "topic names, including expired topics"
+	TopicBytes      = "bytes of topics"
 )
 
 // Partial reports whether q allows less than the whole of each resource.
@@ -92,30 +95,30 @@ func (q *Quota) Partial() bool { return q != nil && q.Percent < 100 }
 
 // Match reports whether name counts against q. A domain does if any name in it would.
 func (q *Quota) Match(name string) bool {
-	if IsDomain(name) {
-		all := Pattern(name + "/*")
-		return slices.ContainsFunc(q.Names, func(p Pattern) bool { return p.Covers(all) || all.Covers(p) })
+	if leases.IsDomain(name) {
+		all := leases.Pattern(name + "/*")
+		return slices.ContainsFunc(q.Names, func(p leases.Pattern) bool { return p.Covers(all) || all.Covers(p) })
 	}
-	return slices.ContainsFunc(q.Names, func(p Pattern) bool { return p.Match(name) })
+	return slices.ContainsFunc(q.Names, func(p leases.Pattern) bool { return p.Match(name) })
 }
 
 // Covers reports whether every name that o selects counts against q. q must not be nil.
-func (q *Quota) Covers(o Pattern) bool {
-	return slices.ContainsFunc(q.Names, func(p Pattern) bool { return p.Covers(o) })
+func (q *Quota) Covers(o leases.Pattern) bool {
+	return slices.ContainsFunc(q.Names, func(p leases.Pattern) bool { return p.Covers(o) })
 }
 
 // Use relates an amount to q's part of total, the limit for all clients. q must not be nil.
-func (q *Quota) Use(resource string, used, total int) QuotaUse {
-	return QuotaUse{Rule: q.Rule, Resource: resource, Used: used, Limit: max(1, total*q.Percent/100)}
+func (q *Quota) Use(resource string, used, total int) Use {
+	return Use{Rule: q.Rule, Resource: resource, Used: used, Limit: max(1, total*q.Percent/100)}
 }
 
-// Check returns a *QuotaError if need exceeds q's part of total. It leaves total itself to the caller.
+// Check returns a *Error if need exceeds q's part of total. It leaves total itself to the caller.
 func (q *Quota) Check(resource string, need, total int) error {
 	if !q.Partial() {
 		return nil
 	}
 	if u := q.Use(resource, need, total); need > u.Limit {
-		return &QuotaError{&ExhaustedError{
+		return &Error{&leases.ExhaustedError{
 			Resource: fmt.Sprintf("%s, under the policy rule for %s", resource, q.Rule), Limit: uint64(u.Limit),
 			Flag: "the rule's max-percent",
 		}}
@@ -143,7 +146,7 @@ func (q *Quota) Add(c Counter, n int64) {
 func (q *Quota) Used(c Counter) int { return int(q.counts[c].used.Load()) }
 
 // Counts returns the use of each counter. q must not be nil.
-func (q *Quota) Counts() (all []QuotaUse) {
+func (q *Quota) Counts() (all []Use) {
 	for c, name := range counterNames {
 		if total := q.counts[c].total.Load(); total > 0 { // a requeued waiter counts without a check
 			all = append(all, q.Use(name, q.Used(Counter(c)), int(total)))
@@ -152,17 +155,17 @@ func (q *Quota) Counts() (all []QuotaUse) {
 	return all
 }
 
-// QuotaUse is how much of one resource a rule uses, or all clients if Flag is set.
-type QuotaUse struct {
+// Use is how much of one resource a rule uses, or all clients if Flag is set.
+type Use struct {
 	Rule, Resource string
 	Used, Limit    int
 	Flag           string // as in ExhaustedError
 }
 
 // Ratio returns the used part of the limit, or 0 for the zero value.
-func (u QuotaUse) Ratio() float64 { return float64(u.Used) / float64(max(u.Limit, 1)) }
+func (u Use) Ratio() float64 { return float64(u.Used) / float64(max(u.Limit, 1)) }
 
-// QuotaError marks an ExhaustedError that concerns only one rule. Remote clients get the latter.
-type QuotaError struct{ *ExhaustedError }
+// Error marks an ExhaustedError that concerns only one rule. Remote clients get the latter.
+type Error struct{ *leases.ExhaustedError }
 
-func (e *QuotaError) Unwrap() error { return e.ExhaustedError }
+func (e *Error) Unwrap() error { return e.ExhaustedError }
