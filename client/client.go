@@ -40,6 +40,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/coordd/coordd/internal/config/jobcluster"
 	"github.com/coordd/coordd/internal/protocol/holder"
 	"github.com/coordd/coordd/internal/scheduler"
 	"github.com/coordd/coordd/leases"
@@ -100,7 +101,7 @@ type Client struct {
 func Dial(addrs []string, opts ...Option) (*Client, error) {
 	o := newOptions(append([]Option{WithLogger(slog.New(warnings{slog.Default().Handler()}))}, opts...))
 	conn, err := transport.Dial(transport.DialConfig{
-		Addrs: addrs, Cluster: cmp.Or(o.cluster, transport.JobCluster(addrs)),
+		Addrs: addrs, Cluster: cmp.Or(o.cluster, jobcluster.Lookup(addrs)),
 		TLS: o.tls, Network: o.network, Log: o.logger, NewClient: true,
 	})
 	if err != nil {

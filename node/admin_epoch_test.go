@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
-	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
@@ -15,7 +15,7 @@ func (o operator) raiseEpoch(to uint32) (*adminv1.RaiseEpochResponse, error) {
 	ctx, cancel := context.WithTimeout(o.t.Context(), 20*time.Second)
 	defer cancel()
 	resp, err := o.client.RaiseEpoch(ctx, &adminv1.RaiseEpochRequest{To: to})
-	return resp, transport.FromGRPC(err)
+	return resp, wire.FromGRPC(err)
 }
 
 // Any member accepts the request, which is idempotent. Held leases keep their tokens.
@@ -77,7 +77,7 @@ func TestRaiseEpochFailsWithoutQuorum(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
 	_, err := operatorOf(t, configs[leader]).client.RaiseEpoch(ctx, &adminv1.RaiseEpochRequest{To: 2})
-	if err := transport.FromGRPC(err); !isIndeterminate(err) {
+	if err := wire.FromGRPC(err); !isIndeterminate(err) {
 		t.Errorf("got %v, want an indeterminate error", err)
 	}
 }

@@ -8,11 +8,11 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/internal/rpc/server"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/gossip"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
@@ -139,7 +139,7 @@ func (a *adminServer) forward(
 	}
 	req.ForwardedBy = a.local.identity().ServerID()
 	resp, err := client.Admin(ctx, req)
-	return resp, transport.FromGRPC(err)
+	return resp, wire.FromGRPC(err)
 }
 
 // forwardedKey marks the context of a request from another member.

@@ -19,6 +19,7 @@ import (
 
 	"github.com/coordd/coordd/internal/pki"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -50,14 +51,14 @@ func (o operator) remove(name string, force bool) (serverID string, err error) {
 	ctx, cancel := context.WithTimeout(o.t.Context(), 20*time.Second)
 	defer cancel()
 	resp, err := o.client.Remove(ctx, &adminv1.RemoveRequest{Name: name, Force: force})
-	return resp.GetServerId(), transport.FromGRPC(err)
+	return resp.GetServerId(), wire.FromGRPC(err)
 }
 
 func (o operator) transfer(to string) (leader string, err error) {
 	ctx, cancel := context.WithTimeout(o.t.Context(), 20*time.Second)
 	defer cancel()
 	resp, err := o.client.TransferLeadership(ctx, &adminv1.TransferLeadershipRequest{To: to})
-	return resp.GetLeader(), transport.FromGRPC(err)
+	return resp.GetLeader(), wire.FromGRPC(err)
 }
 
 func (o operator) breakLease(h leases.Ref, now bool) (leases.BreakResult, error) {
@@ -66,7 +67,7 @@ func (o operator) breakLease(h leases.Ref, now bool) (leases.BreakResult, error)
 	resp, err := o.client.Break(ctx, &adminv1.BreakRequest{Name: h.Name, Token: uint64(h.Token), Now: now})
 	return leases.BreakResult{
 		Ended: resp.GetEnded(), MaxRemaining: time.Duration(resp.GetMaxRemainingMs()) * time.Millisecond,
-	}, transport.FromGRPC(err)
+	}, wire.FromGRPC(err)
 }
 
 // makeLeader retries a leadership transfer, which can time out on a busy machine.
@@ -436,7 +437,7 @@ func TestBreakFailsWithoutQuorum(t *testing.T) {
 		_, err := operatorOf(t, configs[leader]).client.Break(ctx,
 			&adminv1.BreakRequest{Name: held.Name, Token: uint64(held.Token), Now: immediate})
 		cancel()
-		if err := transport.FromGRPC(err); !isIndeterminate(err) {
+		if err := wire.FromGRPC(err); !isIndeterminate(err) {
 			t.Errorf("break, now %v: got %v, want an indeterminate error", immediate, err)
 		}
 	}

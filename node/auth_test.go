@@ -30,6 +30,7 @@ import (
 	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/auth"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/internal/testing/oidctest"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
@@ -300,7 +301,7 @@ func TestEveryRouteChecksEveryCaller(t *testing.T) {
 				fmt.Sprintf("/%s/%s", rpc.Parent().FullName(), rpc.Name())))
 			stream.SendMsg(req.Interface())
 			stream.CloseSend()
-			err := transport.FromGRPC(stream.RecvMsg(new(emptypb.Empty)))
+			err := wire.FromGRPC(stream.RecvMsg(new(emptypb.Empty)))
 			cancel()
 			var got error
 			for _, rejection := range []error{leases.ErrDenied, leases.ErrUnauthenticated} {
@@ -645,7 +646,7 @@ func TestTokensExpireOnOpenStreamsUnlessRotated(t *testing.T) {
 	for err == nil {
 		_, err = grpcWatch.Recv()
 	}
-	if err = transport.FromGRPC(err); !errors.Is(err, leases.ErrUnauthenticated) {
+	if err = wire.FromGRPC(err); !errors.Is(err, leases.ErrUnauthenticated) {
 		t.Errorf("gRPC watch: got %v, want %v", err, leases.ErrUnauthenticated)
 	}
 	if body := must(io.ReadAll(httpWatch.Body)); !strings.Contains(string(body), `"UNAUTHENTICATED"`) {
@@ -688,7 +689,7 @@ func TestCallersAreRejectedBeforeTheirRequestIsRead(t *testing.T) {
 		"/coordd.v1.Checkpoints/PutCheckpoint", "/coordd.peer.v1.Peer/Hello", "/grpc.health.v1.Health/Check",
 	} {
 		stream := must(conn.NewStream(timeout(t), &grpc.StreamDesc{ClientStreams: true}, method))
-		if err := transport.FromGRPC(stream.RecvMsg(new(emptypb.Empty))); !errors.Is(err, leases.ErrUnauthenticated) &&
+		if err := wire.FromGRPC(stream.RecvMsg(new(emptypb.Empty))); !errors.Is(err, leases.ErrUnauthenticated) &&
 			!errors.Is(err, leases.ErrDenied) {
 			t.Errorf("%s: got %v, want a rejection", method, err)
 		}

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
@@ -188,7 +189,7 @@ func checkRedirects(ctx context.Context, t *testing.T, n, leader *node.Node) {
 		"queue": failed(c.Queue(ctx, &coorddv1.QueueRequest{Name: "job-00"})),
 	} {
 		var notLeader *leases.NotLeaderError
-		if err := transport.FromGRPC(err); !errors.As(err, &notLeader) || notLeader.Leader != leader.Address() {
+		if err := wire.FromGRPC(err); !errors.As(err, &notLeader) || notLeader.Leader != leader.Address() {
 			t.Errorf("%s on %s: got %v, want %v with the leader's address",
 				call, n.Status().Node, err, leases.ErrNotLeader)
 		}

@@ -113,7 +113,7 @@ func (w *certificateWatcher) stepDown(hasDomains bool) {
 			}
 			w.log.Warn("disconnecting from the other members, because the certificate is invalid")
 			w.gate.CloseIf(func(cert *x509.Certificate) bool {
-				return mux.VerifyMember([][]*x509.Certificate{{cert}}) == nil
+				return mux.IsMember([][]*x509.Certificate{{cert}})
 			})
 		}
 		return

@@ -29,7 +29,7 @@ type clientCertificates struct {
 
 // observe records a connection that is open now. Members report their own certificates.
 func (c *clientCertificates) observe(conn admission.CertifiedConn) {
-	if mux.VerifyMember(conn.Chains) != nil {
+	if !mux.IsMember(conn.Chains) {
 		c.tracker.Observe(certexpiry.NewUse(conn.Chains, conn.Source, conn.Opened, time.Now()))
 	}
 }
@@ -40,7 +40,7 @@ func (c *clientCertificates) refresh(open []admission.CertifiedConn, peers []dir
 
 	var own []certexpiry.Use
 	for _, conn := range open {
-		if mux.VerifyMember(conn.Chains) != nil {
+		if !mux.IsMember(conn.Chains) {
 			own = append(own, certexpiry.NewUse(conn.Chains, conn.Source, conn.Opened, now))
 		}
 	}

@@ -60,7 +60,7 @@ func checkConnection(conn admission.CertifiedConn, roots *x509.CertPool, now tim
 	}
 
 	// A member whose certificate expires needs its connections to hand over. See stepDown.
-	if mux.VerifyMember(trusted) == nil {
+	if mux.IsMember(trusted) {
 		return nil
 	}
 

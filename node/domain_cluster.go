@@ -13,13 +13,13 @@ import (
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/server"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/lessor"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/transport"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -168,7 +168,7 @@ func (c *domainCluster) sendTo(ctx context.Context, address string, r *delegatio
 	grant := leases.Grant{Token: tokens.Token(resp.GetToken()), AcquiredAt: time.UnixMilli(resp.GetAcquiredAtUnixMs())}
 	copy(grant.Proof[:], resp.GetProof())
 	return delegation.Response{
-		Grant: grant, Err: transport.FromGRPC(err),
+		Grant: grant, Err: wire.FromGRPC(err),
 		Block: table.Block{
 			First: tokens.Token(resp.GetBlockFirst()), Count: resp.GetBlockCount(), Stride: resp.GetBlockStride(),
 		},
@@ -193,7 +193,7 @@ func (c *domainCluster) HandOver(ctx context.Context, address string, h domains.
 
 	stream, err := peer.TakeDomain(ctx)
 	if err != nil {
-		return transport.FromGRPC(err)
+		return wire.FromGRPC(err)
 	}
 
 	// A failed Send returns only EOF. CloseAndRecv returns the real error.
@@ -210,5 +210,5 @@ func (c *domainCluster) HandOver(ctx context.Context, address string, h domains.
 	}
 
 	_, err = stream.CloseAndRecv()
-	return transport.FromGRPC(err)
+	return wire.FromGRPC(err)
 }

@@ -9,10 +9,10 @@ import (
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/statesync"
-	"github.com/coordd/coordd/transport"
 )
 
 // joiner gets this node into a Raft group: it bootstraps, joins or forms one again.
@@ -167,7 +167,7 @@ func (j *joiner) join() error {
 	_, err = client.Join(ctx, &peerv1.JoinRequest{
 		Self: j.prober.nodeInfo(), Cluster: self.Cluster[:], Group: self.Group[:],
 	})
-	return transport.FromGRPC(err)
+	return wire.FromGRPC(err)
 }
 
 func (j *joiner) leaderAddress(others []*peerv1.HelloResponse) string {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/internal/version"
@@ -115,7 +116,7 @@ func TestJoinEnforcesMaxMembers(t *testing.T) {
 			Cluster: cluster[:],
 		})
 	}
-	if err := transport.FromGRPC(err); !errors.Is(err, leases.ErrExhausted) {
+	if err := wire.FromGRPC(err); !errors.Is(err, leases.ErrExhausted) {
 		t.Errorf("got %v, want %v", err, leases.ErrExhausted)
 	}
 	if got := len(n.Status().Members); got != node.MaxMembers {

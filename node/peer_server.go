@@ -15,13 +15,13 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/table"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/statesync"
 	"github.com/coordd/coordd/node/internal/surveyor"
 	"github.com/coordd/coordd/tokens"
-	"github.com/coordd/coordd/transport"
 )
 
 // peerServer serves requests from other members. Package server authenticates the callers.
@@ -338,7 +338,7 @@ func (p *peerServer) Delegate(ctx context.Context, req *peerv1.DelegateRequest) 
 		}
 		req.Forwarded = true
 		resp, err := leader.Delegate(ctx, req)
-		return resp, transport.FromGRPC(err)
+		return resp, wire.FromGRPC(err)
 	} else if err != nil {
 		return nil, err
 	}

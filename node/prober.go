@@ -14,12 +14,12 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/internal/rpc/mux"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/node/internal/statesync"
-	"github.com/coordd/coordd/transport"
 )
 
 // prober exchanges Hello messages with other members, and records the results in the directory.
@@ -157,7 +157,7 @@ func (pr *prober) helloWithin(address string, timeout time.Duration) (*peerv1.He
 		Self: pr.nodeInfo(), Cluster: idBytes(self.Cluster), Bootstrap: pr.local.mayBootstrap(self),
 	})
 	if err != nil {
-		if err = transport.FromGRPC(err); errors.Is(err, leases.ErrInvalid) {
+		if err = wire.FromGRPC(err); errors.Is(err, leases.ErrInvalid) {
 			pr.links.recordRejection(address)
 		}
 		return nil, err

@@ -21,6 +21,7 @@ import (
 	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/internal/rpc/server"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
@@ -73,7 +74,7 @@ func denied(t *testing.T, conn *grpc.ClientConn, method string, msg any) bool {
 	}
 	stream.SendMsg(msg)
 	stream.CloseSend()
-	err = transport.FromGRPC(stream.RecvMsg(new(emptypb.Empty)))
+	err = wire.FromGRPC(stream.RecvMsg(new(emptypb.Empty)))
 	return errors.Is(err, leases.ErrDenied)
 }
 

@@ -349,14 +349,14 @@ func TestRejectionsAreDelayed(t *testing.T) {
 		}},
 		"unary": {600, leases.ErrInvalid, func(ctx context.Context, c clients) error {
 			_, err := c.api.Renew(ctx, &coorddv1.RenewRequest{Name: "job"})
-			return transport.FromGRPC(err)
+			return wire.FromGRPC(err)
 		}},
 		"watch": {600, leases.ErrDenied, func(ctx context.Context, c clients) error {
 			stream, err := c.api.Watch(ctx, &coorddv1.WatchRequest{Prefix: "other"})
 			if err == nil {
 				_, err = stream.Recv()
 			}
-			return transport.FromGRPC(err)
+			return wire.FromGRPC(err)
 		}},
 	} {
 		testQuota(t, full, func(t *testing.T, cfg transport.DialConfig) {
@@ -490,7 +490,7 @@ func TestCallsInProgressAreLimited(t *testing.T) {
 		}
 		call := func(cc *grpc.ClientConn) error {
 			_, err := coorddv1.NewCoorddClient(cc).Status(t.Context(), &coorddv1.StatusRequest{})
-			return transport.FromGRPC(err)
+			return wire.FromGRPC(err)
 		}
 		cancel, holder := begin(connect(), 1000), connect()
 		defer begin(connect(), 100)()

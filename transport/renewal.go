@@ -22,7 +22,7 @@ const (
 // clientCertificate returns the certificate from LoadTLS, or nil if there is none or it is a member's.
 func (t *TLS) clientCertificate() *x509.Certificate {
 	leaf := t.Status().Leaf
-	if leaf == nil || mux.VerifyMember([][]*x509.Certificate{{leaf}}) == nil {
+	if leaf == nil || mux.IsMember([][]*x509.Certificate{{leaf}}) {
 		return nil
 	}
 

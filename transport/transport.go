@@ -7,8 +7,6 @@ import (
 	"net"
 
 	"github.com/coordd/coordd/internal/hostaddr"
-	"github.com/coordd/coordd/internal/rpc/wire"
-	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
 // Network creates listeners and connections. Implementations must be safe for concurrent use.
@@ -31,10 +29,3 @@ func (tcp) Listen(ctx context.Context, addr string) (net.Listener, error) {
 func (tcp) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return hostaddr.Dialer(&net.Dialer{})(ctx, "tcp", addr)
 }
-
-// FromGRPC converts an error from a generated gRPC client to the error that the node returned, for
-// use with errors.Is and errors.As. A broken connection matches leases.ErrUnknownOutcome.
-func FromGRPC(err error) error { return wire.FromGRPC(err) }
-
-// FromStatus returns the error that a status in a session stream carries, or nil for success.
-func FromStatus(s *coorddv1.Status) error { return wire.FromStatus(s) }

@@ -77,7 +77,10 @@ var components = []struct{ packages, mayImport patterns }{
 	{"transport/... internal/rpc/...", apiTypes + "transport/... internal/rpc/... internal/health"},
 	{"coorddtest", apiTypes + "arbiter/setup client node internal/nodehook internal/testing/memnet"},
 	{"internal/scheduler", "leases leases/clock leases/runs tokens"},
-	{"client", apiTypes + "transport tokens/guard internal/protocol/holder internal/scheduler"},
+	{
+		"client",
+		apiTypes + "transport tokens/guard internal/protocol/holder internal/scheduler internal/config/jobcluster",
+	},
 	{
 		"node/internal/lessor",
 		apiTypes +

@@ -65,7 +65,7 @@ func (p *Policy) Authenticate(
 // Certified returns the caller for the verified chains of a certificate, which must not be empty.
 func (p *Policy) Certified(chains [][]*x509.Certificate) *Caller {
 	kind := certKind
-	if mux.VerifyMember(chains) == nil {
+	if mux.IsMember(chains) {
 		kind = memberKind
 	}
 	return p.Assume(kind + ":" + chains[0][0].Subject.CommonName)

@@ -12,6 +12,10 @@ import (
 // enough, because a web server's certificate from the same CA has them too.
 func MemberURI() *url.URL { return &url.URL{Scheme: "coordd", Host: "member"} }
 
+// IsMember reports whether the verified chains of a TLS connection belong to a member certificate.
+// Any other certificate is a client's.
+func IsMember(chains [][]*x509.Certificate) bool { return VerifyMember(chains) == nil }
+
 // VerifyMember returns nil if the verified chains of a TLS connection belong to a member
 // certificate: one that names MemberURI and a host, and lists the extended key usage serverAuth.
 func VerifyMember(chains [][]*x509.Certificate) error {

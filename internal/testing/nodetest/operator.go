@@ -10,6 +10,7 @@ import (
 
 	"github.com/coordd/coordd/internal/history"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
@@ -85,7 +86,7 @@ func (o *Operator) send(ctx context.Context, node int, h leases.Ref, now bool) (
 	return leases.BreakResult{
 		Ended:        r.GetBreak().GetEnded(),
 		MaxRemaining: time.Duration(r.GetBreak().GetMaxRemainingMs()) * time.Millisecond,
-	}, transport.FromGRPC(err)
+	}, wire.FromGRPC(err)
 }
 
 func (o *Operator) dial(address string) (*grpc.ClientConn, error) {
@@ -130,7 +131,7 @@ func (c *Cluster) forwardAdmin(leader, by int, timeout time.Duration, req *peerv
 	defer cancel()
 	req.ForwardedBy = c.serverID(by)
 	_, err = peerv1.NewPeerClient(conn).Admin(ctx, req)
-	return transport.FromGRPC(err)
+	return wire.FromGRPC(err)
 }
 
 func (c *Cluster) forwardRemove(leader, by int, name string) error {

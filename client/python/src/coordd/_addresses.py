@@ -25,7 +25,7 @@ def has_leader(status: Json) -> bool:
 
 
 def job_cluster(addresses: Sequence[str]) -> str:
-    """Return the cluster of an enclosing coordd run with the same addresses, as in transport/job_cluster.go."""
+    """Return the cluster of an enclosing coordd run with the same addresses, as in internal/config/jobcluster."""
     cluster, _, own = os.environ.get("COORDD_JOB_CLUSTER", "").partition("@")
     is_same = len(addresses) > 1 and sorted(a.strip() for a in addresses) == sorted(own.split(","))
     return cluster if is_same and re.fullmatch("[0-9a-f]{32}", cluster) else ""

@@ -14,6 +14,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/config/jobcluster"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
@@ -74,7 +75,7 @@ func (c *ClientFlags) Site() string {
 
 // chosenCluster returns the only cluster to use at addrs, or zero.
 func chosenCluster(flag IDFlag, addrs flagset.Addresses) leases.ID {
-	return cmp.Or(leases.ID(flag), transport.JobCluster(addrs))
+	return cmp.Or(leases.ID(flag), jobcluster.Lookup(addrs))
 }
 
 // Dial returns a connection to the cluster. It connects on first use.

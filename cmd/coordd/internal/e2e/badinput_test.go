@@ -29,6 +29,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/dynamicpb"
 
+	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
@@ -265,12 +266,12 @@ func (b *badInput) call(t *testing.T, name string, r proto.Message) error {
 	}
 	stream, err := b.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, method)
 	if err != nil {
-		return transport.FromGRPC(err)
+		return wire.FromGRPC(err)
 	}
 	if err := errors.Join(stream.SendMsg(r), stream.CloseSend()); err != nil {
-		return transport.FromGRPC(err)
+		return wire.FromGRPC(err)
 	}
-	return transport.FromGRPC(stream.RecvMsg(new(coorddv1.WatchResponse)))
+	return wire.FromGRPC(stream.RecvMsg(new(coorddv1.WatchResponse)))
 }
 
 // rawCodec sends messages or raw bytes, and discards responses.
@@ -413,11 +414,11 @@ func (b *badInput) raw(t *testing.T, name string, raw []byte) error {
 	stream, err := b.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true},
 		"/coordd.v1.Coordd/"+name, grpc.ForceCodec(rawCodec{}), grpc.MaxCallSendMsgSize(64<<20))
 	if err != nil {
-		return transport.FromGRPC(err)
+		return wire.FromGRPC(err)
 	}
 	_ = stream.SendMsg(raw) // RecvMsg reports the error
 	_ = stream.CloseSend()
-	return transport.FromGRPC(stream.RecvMsg(nil))
+	return wire.FromGRPC(stream.RecvMsg(nil))
 }
 
 // openStream opens a session stream and sends first, unless it is nil.
@@ -562,7 +563,7 @@ func (b *badInput) streamCalls(t *testing.T) {
 			t.Fatalf("%.100v: got %v and %v, want a reply", c.call, resp, err)
 		}
 		reply := resp.Replies[0]
-		invalid, ok := errors.AsType[*leases.InvalidError](transport.FromStatus(reply.Status))
+		invalid, ok := errors.AsType[*leases.InvalidError](wire.FromStatus(reply.Status))
 		if !ok || reply.Id != c.call.Id || invalid.Field != c.field || invalid.Want == "" ||
 			!strings.Contains(invalid.Want, c.valid) || len(reply.Status.Reason) > 1000 {
 			t.Errorf("%.100v: got %v, want invalid %s with range %s", c.call, reply, c.field, c.valid)
@@ -599,16 +600,16 @@ func (b *badInput) streamViolations(t *testing.T) {
 		{"a short cluster", "cluster", &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Cluster: id[:1]}}},
 	} {
 		stream, first := b.openStream(t, c.first)
-		invalid, ok := errors.AsType[*leases.InvalidError](transport.FromStatus(first.GetStatus()))
+		invalid, ok := errors.AsType[*leases.InvalidError](wire.FromStatus(first.GetStatus()))
 		if !ok || invalid.Field != c.field || invalid.Want == "" {
 			t.Errorf("%s: got %v, want invalid %s", c.what, first, c.field)
 		}
-		if _, err := stream.Recv(); !errors.Is(transport.FromGRPC(err), leases.ErrInvalid) {
+		if _, err := stream.Recv(); !errors.Is(wire.FromGRPC(err), leases.ErrInvalid) {
 			t.Errorf("%s: got %v, want ErrInvalid", c.what, err)
 		}
 	}
 	_, first := b.openStream(t, &coorddv1.SessionRequest{Open: &coorddv1.Open{Session: id[:], Cluster: other[:]}})
-	if err := transport.FromStatus(first.GetStatus()); !errors.Is(err, leases.ErrWrongCluster) ||
+	if err := wire.FromStatus(first.GetStatus()); !errors.Is(err, leases.ErrWrongCluster) ||
 		!strings.Contains(err.Error(), other.String()) {
 		t.Errorf("another cluster: got %v, want ErrWrongCluster", first)
 	}
@@ -637,7 +638,7 @@ func (b *badInput) streamViolations(t *testing.T) {
 		for err == nil {
 			_, err = stream.Recv()
 		}
-		if invalid, ok := errors.AsType[*leases.InvalidError](transport.FromGRPC(err)); !ok ||
+		if invalid, ok := errors.AsType[*leases.InvalidError](wire.FromGRPC(err)); !ok ||
 			invalid.Field != c.field || invalid.Want == "" {
 			t.Errorf("%s: got %v, want invalid %s", what, err, c.field)
 		}

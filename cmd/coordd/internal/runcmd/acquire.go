@@ -11,10 +11,10 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/config/jobcluster"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
-	"github.com/coordd/coordd/transport"
 )
 
 // acquire acquires the lease while it handles signals. It can return both a lease and an error, in
@@ -165,7 +165,7 @@ func (j *job) checkCluster(ctx context.Context, info leases.Info) error {
 		return err
 	}
 
-	j.connected, j.connEnv = true, append(j.connEnv, transport.JobClusterEnv(info.Cluster, j.conn.Addrs))
+	j.connected, j.connEnv = true, append(j.connEnv, jobcluster.Env(info.Cluster, j.conn.Addrs))
 	if leases.DomainOf(j.name) != "" { // its delegate renews it during takeovers and elections
 		return nil
 	}
