@@ -69,7 +69,7 @@ type fakeCheckpoints struct{ *stateCluster }
 func (s fakeCheckpoints) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
 	return serveState(s.stateCluster, ctx, "put", func() (peers.Receipt, error) {
 		s.puts = append(s.puts, p)
-		v, err := s.store.Put(p, "n1", "aws", 1)
+		v, err := s.store.Put(p, nil, "n1", "aws", 1)
 		if err != nil {
 			return peers.Receipt{}, err
 		}

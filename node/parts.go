@@ -7,6 +7,7 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
+	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/internal/state/runstore"
@@ -248,6 +249,17 @@ func ruleOf(ctx context.Context) string {
 	return ""
 }
 
+// leaseQuota returns the quota of a request's caller for the runs and checkpoints of a lease. It is
+// nil for members, for clients in this process, and without TLS.
+func leaseQuota(ctx context.Context, lease string) *quotas.Quota {
+	return server.CallerOf(ctx).Quota(lease)
+}
+
+// topicQuota is like leaseQuota for the messages of a topic.
+func topicQuota(ctx context.Context, topic string) *quotas.Quota {
+	return server.CallerOf(ctx).QuotaFor(auth.Publish, topic)
+}
+
 func (p *parts) newRunStore(e *env) *runstore.Store {
 	registers := func() (arbiter.Store, error) {
 		if p.driver == nil {
@@ -272,7 +284,7 @@ func (p *parts) newRunStore(e *env) *runstore.Store {
 		},
 		Retention: e.cfg.RunRetention, Now: p.timeOfDay.now, Recovery: recovery, Rule: ruleOf,
 		Sites: p.syncMembers.sites,
-		Quota: func(ctx context.Context, lease string) *quotas.Quota { return server.CallerOf(ctx).Quota(lease) },
+		Quota: leaseQuota,
 	})
 }
 
@@ -282,6 +294,7 @@ func (p *parts) newSyncer(e *env) *statesync.Syncer {
 		Name: c.Name, Site: c.Site, ElectionTimeout: c.ElectionTimeout, TLS: c.TLS, Network: c.Network,
 		CheckpointLimits: c.Checkpoints, TopicLimits: c.Topics, JournalLimits: journalLimits(c.Journal),
 		MaxTopics: c.MaxTopics, MaxTopicBytes: c.MaxTopicBytes, Ephemeral: c.Ephemeral,
+		CheckpointQuota: leaseQuota, TopicQuota: topicQuota,
 		Membership: p.syncMembers, Tokens: p.tokens, Journal: p.journal,
 		Fail: p.local.fail, Clock: e.clock, Log: e.log,
 	}

@@ -30,7 +30,8 @@ const (
 	utilities = "internal/binenc internal/errs internal/hostaddr internal/logqueue internal/retry/... " +
 		"internal/protocol/rules internal/version internal/config/configfile internal/pki/certexpiry"
 	apiTypes = " tokens leases leases/clock leases/runs internal/protocol/timing arbiter vclock vclock/checkpoints " +
-		"vclock/peers vclock/topics internal/protocol/quotas "
+		"vclock/peers vclock/topics "
+	quotas  = " internal/protocol/quotas " // not among the apiTypes, so that no public type can refer to it
 	engines = " internal/protocol/authority internal/protocol/fallback internal/protocol/registers " +
 		"internal/protocol/survey internal/state/checkpointsync internal/state/topicsync "
 	dialing = " transport transport/api/coordd/v1 internal/rpc/wire internal/rpc/mux internal/rpc/admission "
@@ -58,7 +59,7 @@ var components = []struct{ packages, mayImport patterns }{
 		apiTypes + "arbiter/replicated internal/protocol/authority internal/protocol/registers internal/state/runstore",
 	},
 	{"arbiter/internal/hedge internal/state/arbiterqueue", "arbiter"},
-	{"internal/state/runstore", apiTypes + "internal/state/arbiterqueue"},
+	{"internal/state/runstore", apiTypes + quotas + "internal/state/arbiterqueue"},
 	{
 		"arbiter/... vclock/... internal/protocol/holder node/internal/gossip " +
 			"cmd/coordd/internal/locktable", apiTypes,
@@ -68,13 +69,18 @@ var components = []struct{ packages, mayImport patterns }{
 		"internal/protocol/registers",
 		apiTypes + "internal/protocol/table internal/protocol/authority internal/protocol/proof",
 	},
+	{
+		"internal/protocol/fallback internal/state/checkpointsync internal/state/topicsync",
+		apiTypes + quotas + "internal/protocol/proof internal/protocol/table",
+	},
 	{"fsm" + engines, apiTypes + "internal/protocol/proof internal/protocol/table"},
 	{
 		"internal/health",
 		"leases leases/runs arbiter internal/protocol/authority internal/protocol/quotas transport/api/coordd/v1",
 	},
 	{dialing, apiTypes + dialing},
-	{"transport/... internal/rpc/...", apiTypes + "transport/... internal/rpc/... internal/health"},
+	{"internal/rpc/...", apiTypes + quotas + "transport/... internal/rpc/... internal/health"},
+	{"transport/...", apiTypes + "transport/... internal/rpc/... internal/health"},
 	{"coorddtest", apiTypes + "arbiter/setup client node internal/nodehook internal/testing/memnet"},
 	{"internal/scheduler", "leases leases/clock leases/runs tokens"},
 	{
@@ -83,14 +89,17 @@ var components = []struct{ packages, mayImport patterns }{
 	},
 	{
 		"node/internal/lessor",
-		apiTypes +
+		apiTypes + quotas +
 			"fsm internal/protocol/table internal/protocol/delegation internal/protocol/fallback internal/protocol/proof " +
 			"node/internal/await node/internal/metrics",
 	},
-	{"node/... internal/nodehook", apiTypes + engines + `fsm internal/protocol/table transport/... node/internal/...
+	{
+		"node/... internal/nodehook",
+		apiTypes + quotas + engines + `fsm internal/protocol/table transport/... node/internal/...
 		internal/protocol/delegation internal/state/arbiterqueue
 		internal/health internal/rpc/... internal/identity internal/state/memsnapshot
-		internal/nodehook internal/protocol/proof internal/state/runstore`},
+		internal/nodehook internal/protocol/proof internal/state/runstore`,
+	},
 	{
 		drills, apiTypes + drills + "internal/rpc/auth " +
 			"arbiter/replicated arbiter/setup client node transport transport/api/... internal/protocol/authority",
@@ -225,6 +234,7 @@ func TestForbiddenImportsAreDetected(t *testing.T) {
 		"cmd/coordd":             module + "/internal/testing/ports",
 		"internal/testing/ports": module + "/node",
 		"nodes":                  module + "/leases",
+		"vclock/checkpoints":     module + "/internal/protocol/quotas",
 		"leases":                 "github.com/hashicorp/raft",
 		"node":                   "example.com/unlisted",
 	} {

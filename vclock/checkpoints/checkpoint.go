@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock"
@@ -99,7 +98,6 @@ type Put struct {
 	Data    []byte
 	Context vclock.Context // versions that the writer has read, which this Put replaces
 	Read    tokens.Token   // highest token that the writer has read; 0 if none
-	Quota   *quotas.Quota  // set by the member that receives it; never sent or stored
 }
 
 // Next returns the context for the writer's next Put, given the dot assigned to p.

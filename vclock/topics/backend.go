@@ -3,7 +3,6 @@ package topics
 import (
 	"context"
 
-	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/vclock"
 	"github.com/coordd/coordd/vclock/peers"
 )
@@ -54,8 +53,6 @@ type Publish struct {
 	ID ID
 
 	At int64 // Unix milliseconds, for display only
-
-	Quota *quotas.Quota // set by the member that receives it; never sent or stored
 }
 
 // Topic describes one member's copy of a topic.

@@ -26,7 +26,7 @@ func newMemCheckpoints() *memCheckpoints {
 func (t *memCheckpoints) Put(_ context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	v, err := t.store.Put(p, "n1", "", 1767225600000)
+	v, err := t.store.Put(p, nil, "n1", "", 1767225600000)
 	if err != nil {
 		return peers.Receipt{}, err
 	}

@@ -66,7 +66,6 @@ func (s *checkpointService) PutCheckpoint(
 ) (*coorddv1.PutCheckpointResponse, error) {
 	resp := &coorddv1.PutCheckpointResponse{}
 	p, want, err := wire.FromPutRequest(r)
-	p.Quota = CallerOf(ctx).Quota(r.Lease)
 	if err == nil {
 		err = s.write(ctx, func(ctx context.Context) error {
 			r, err := s.backend.Put(ctx, p, want)

@@ -5,7 +5,6 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/vclock"
@@ -26,7 +25,6 @@ func (s *Service) Topics(b topics.Backend) coorddv1.TopicsServer {
 func (s *topicService) Publish(ctx context.Context, r *coorddv1.PublishRequest) (*coorddv1.PublishResponse, error) {
 	resp := &coorddv1.PublishResponse{}
 	p, want, err := wire.FromPublishRequest(r)
-	p.Quota = CallerOf(ctx).QuotaFor(auth.Publish, r.Topic)
 	if err == nil {
 		err = s.write(ctx, func(ctx context.Context) error {
 			receipt, err := s.backend.Publish(ctx, p, want)

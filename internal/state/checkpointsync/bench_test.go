@@ -22,7 +22,7 @@ func filledStore(b *testing.B) (*Store, []*handle) {
 			5, 1)
 		handles[i] = h
 		p := h.next(data)
-		v, err := s.Put(p, "node-a", "site-a", 1)
+		v, err := s.Put(p, nil, "node-a", "site-a", 1)
 		if err != nil {
 			b.Fatal(err)
 		}
@@ -76,7 +76,7 @@ func BenchmarkPut(b *testing.B) {
 		h := handles[i%benchKeys]
 		i += 7919
 		p := h.next(data)
-		v, err := s.Put(p, "node-a", "site-a", 1)
+		v, err := s.Put(p, nil, "node-a", "site-a", 1)
 		if err != nil {
 			b.Fatal(err)
 		}
@@ -90,7 +90,7 @@ func BenchmarkJoin(b *testing.B) {
 	h := handles[0]
 	other.Join(h.key, s.State(h.key))
 	h.readFrom(other)
-	if _, err := other.Put(h.next("next"), "node-b", "site-b", 1); err != nil {
+	if _, err := other.Put(h.next("next"), nil, "node-b", "site-b", 1); err != nil {
 		b.Fatal(err)
 	}
 	before, after := s.State(h.key), other.State(h.key)

@@ -273,7 +273,7 @@ func TestReplacingMembersKeepsContextsSmall(t *testing.T) {
 			w.until("the members to sync", w.synced)
 
 			confirmed := false
-			p.Put(writer.next("x"), 0, peers.All, func(r peers.Receipt, err error) {
+			p.Put(writer.next("x"), nil, 0, peers.All, func(r peers.Receipt, err error) {
 				writer.context, confirmed = r.Context, err == nil
 			})
 			w.until("the confirmation", func() bool { return confirmed })

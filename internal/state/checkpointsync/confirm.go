@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/vclock"
@@ -37,11 +38,11 @@ const otherSiteTimeout = time.Second
 // With peers.Auto, the receipt can show peers.OneSite. The caller must then store the write's
 // Watermark before it acknowledges the write.
 func (r *Replica) Put(
-	p checkpoints.Put, at int64, want peers.Confirmation, done func(peers.Receipt, error),
+	p checkpoints.Put, quota *quotas.Quota, at int64, want peers.Confirmation, done func(peers.Receipt, error),
 ) (cancel func()) {
 	unknown := r.unknownDots(p).Only(func(a vclock.Actor) bool { return !r.tracker.gen.retired(a) })
 	if !r.member || unknown.IsEmpty() {
-		return r.put(p, at, want, done)
+		return r.put(p, quota, at, want, done)
 	}
 
 	stopped, stop := false, func() {}
@@ -50,7 +51,7 @@ func (r *Replica) Put(
 			done(peers.Receipt{}, &peers.BehindError{Missing: f.Missing})
 			return
 		}
-		stop = r.put(p, at, want, done)
+		stop = r.put(p, quota, at, want, done)
 	})
 	return func() {
 		stopped = true
@@ -89,7 +90,7 @@ func (r *Replica) writerDots(p checkpoints.Put) vclock.Context {
 
 // put stores p, replacing only the versions in its context that are known locally.
 func (r *Replica) put(
-	p checkpoints.Put, at int64, want peers.Confirmation, done func(peers.Receipt, error),
+	p checkpoints.Put, quota *quotas.Quota, at int64, want peers.Confirmation, done func(peers.Receipt, error),
 ) (cancel func()) {
 	if !r.member {
 		done(peers.Receipt{}, peers.ErrNotMember)
@@ -98,7 +99,7 @@ func (r *Replica) put(
 
 	known := p
 	known.Context = p.Context.Minus(r.unknownDots(p)).Union(r.writerDots(p))
-	v, err := r.store.Put(known, r.cfg.Self.Name, r.cfg.Self.Site, at)
+	v, err := r.store.Put(known, quota, r.cfg.Self.Name, r.cfg.Self.Site, at)
 	if err != nil {
 		done(peers.Receipt{}, err)
 		return func() {}

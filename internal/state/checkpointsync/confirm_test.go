@@ -352,7 +352,7 @@ func TestCanceledPutIsUnconfirmedAndRetryable(t *testing.T) {
 	a.known[put.Key] = set{1}
 	var got peers.Receipt
 	var err error
-	cancel := a.Put(put, 0, peers.TwoSites, func(r peers.Receipt, e error) { got, err = r, e })
+	cancel := a.Put(put, nil, 0, peers.TwoSites, func(r peers.Receipt, e error) { got, err = r, e })
 	s.run(30 * time.Second)
 	if err != nil || got.Dot != (vclock.Dot{}) {
 		t.Fatalf("got %v, %v, want no response yet", got, err)
@@ -363,7 +363,7 @@ func TestCanceledPutIsUnconfirmedAndRetryable(t *testing.T) {
 		t.Errorf("got %v, %v, want Local with c missing", got, err)
 	}
 	// A retry at another member confirms the original write.
-	b.Put(put, 0, peers.All, func(r peers.Receipt, e error) { got, err = r, e })
+	b.Put(put, nil, 0, peers.All, func(r peers.Receipt, e error) { got, err = r, e })
 	s.split(true)
 	s.until("confirmation by all members", func() bool { return err == nil })
 	if got.Confirmed != peers.All || got.Dot.Actor != a.actor {
@@ -383,7 +383,7 @@ type outcome struct {
 
 func putFor(r *Replica, p checkpoints.Put, want peers.Confirmation) *outcome {
 	o := &outcome{}
-	r.Put(p, 0, want, func(got peers.Receipt, err error) { *o = outcome{got, err, true} })
+	r.Put(p, nil, 0, want, func(got peers.Receipt, err error) { *o = outcome{got, err, true} })
 	return o
 }
 

@@ -91,7 +91,7 @@ func (s *Store) TotalUse() quotas.Use {
 }
 
 // checkLimits returns an error if the change from before to after exceeds a limit.
-func (s *Store) checkLimits(p checkpoints.Put, before, after checkpoints.State) error {
+func (s *Store) checkLimits(p checkpoints.Put, quota *quotas.Quota, before, after checkpoints.State) error {
 	growth := size(p.Key, after) - size(p.Key, before) // may wrap around; the sums are still correct
 	exhausted := func(resource string, limit uint64, flag string) error {
 		return &leases.ExhaustedError{Resource: resource, Limit: limit, Flag: flag}
@@ -113,11 +113,11 @@ func (s *Store) checkLimits(p checkpoints.Put, before, after checkpoints.State) 
 	case s.usage(p.Key.Lease).bytes+growth > s.limits.Lease:
 		return exhausted(fmt.Sprintf("bytes in the checkpoints of lease %q", p.Key.Lease), s.limits.Lease,
 			leases.MemoryFlag(flagLease, s.limits.Lease, checkpoints.DefaultLimits().Lease))
-	case s.bytes+growth > s.limits.Total+s.excess(p.Quota):
+	case s.bytes+growth > s.limits.Total+s.excess(quota):
 		u := s.TotalUse()
 		return exhausted(u.Resource, s.limits.Total, u.Flag)
-	case p.Quota.Partial():
-		return p.Quota.Check(quotas.CheckpointBytes, s.QuotaUse(p.Quota).Used+int(growth), int(s.limits.Total))
+	case quota.Partial():
+		return quota.Check(quotas.CheckpointBytes, s.QuotaUse(quota).Used+int(growth), int(s.limits.Total))
 	}
 	return nil
 }

@@ -19,7 +19,7 @@ func fill(t *testing.T, m mesh, member int, lease, name, data string) (int, *lea
 	t.Helper()
 	for i := range 10_000 {
 		h := newHandle(checkpoints.Key{Lease: lease, Name: fmt.Sprint(name, i)}, 5, byte(member+1))
-		_, err := m[member].Put(h.next(data), "node", site(member), 1)
+		_, err := m[member].Put(h.next(data), nil, "node", site(member), 1)
 		if err == nil {
 			continue
 		}
@@ -63,7 +63,7 @@ func TestByteLimitsAllowReplacements(t *testing.T) {
 			h := newHandle(checkpoints.Key{Lease: lease, Name: "0"}, 5, 9)
 			h.readFrom(m[0])
 			m.put(t, 0, h, strings.Repeat("y", 1000))
-			if _, err := m[0].Put(newHandle(checkpoints.Key{Lease: lease, Name: "1"}, 5, 9).next(data),
+			if _, err := m[0].Put(newHandle(checkpoints.Key{Lease: lease, Name: "1"}, 5, 9).next(data), nil,
 				"", "", 0); !errors.Is(err, leases.ErrExhausted) {
 				t.Errorf("a sibling: got %v, want ErrExhausted", err)
 			}
@@ -88,11 +88,11 @@ func TestValueLimitAppliesToNewData(t *testing.T) {
 	h := newHandle(job, 5, 1)
 	m.put(t, 0, h, "0123456789")
 	var exhausted *leases.ExhaustedError
-	if _, err := m[0].Put(h.next("0123456789+"), "", "", 0); !errors.As(err, &exhausted) ||
+	if _, err := m[0].Put(h.next("0123456789+"), nil, "", "", 0); !errors.As(err, &exhausted) ||
 		exhausted.Flag != flagValue || exhausted.Limit != 10 {
 		t.Errorf("got %v", err)
 	}
-	if _, err := m[1].Put(h.next(strings.Repeat("x", checkpoints.MaxValue+1)), "", "", 0); !errors.As(err,
+	if _, err := m[1].Put(h.next(strings.Repeat("x", checkpoints.MaxValue+1)), nil, "", "", 0); !errors.As(err,
 		&exhausted) || exhausted.Limit != checkpoints.MaxValue {
 		t.Errorf("got %v", err)
 	}
@@ -110,7 +110,7 @@ func TestSiblingLimitAppliesOnlyToClients(t *testing.T) {
 	}
 	for i := range partitioned {
 		var exhausted *leases.ExhaustedError
-		_, err := partitioned[i].Put(newHandle(job, 5, 99).next("one more"), "", "", 0)
+		_, err := partitioned[i].Put(newHandle(job, 5, 99).next("one more"), nil, "", "", 0)
 		if !errors.As(err, &exhausted) || exhausted.Flag != flagSiblings || exhausted.Limit != 16 ||
 			!strings.Contains(err.Error(), "resolve") {
 			t.Errorf("got %v", err)
@@ -175,8 +175,8 @@ func TestLoweredTotalStopsOnlyTheRuleAboveItsQuota(t *testing.T) {
 	s := newMesh(1, checkpoints.Limits{Value: 1000, Lease: 50_000, Total: 150_000, Siblings: 4})[0]
 	save := func(rule string, i int) error {
 		p := newHandle(checkpoints.Key{Lease: rule, Name: fmt.Sprint(i)}, 5, 1).next(strings.Repeat("x", 1000))
-		p.Quota = &quotas.Quota{Rule: rule, Names: []leases.Pattern{leases.Pattern(rule)}, Percent: 25}
-		_, err := s.Put(p, "node", site(0), 1)
+		quota := &quotas.Quota{Rule: rule, Names: []leases.Pattern{leases.Pattern(rule)}, Percent: 25}
+		_, err := s.Put(p, quota, "node", site(0), 1)
 		return err
 	}
 	for i := 0; save("large", i) == nil; i++ {
@@ -201,7 +201,7 @@ func TestContextsCountAgainstLimits(t *testing.T) {
 	var rejected int
 	for i, h := range handles {
 		h.context = h.context.Union(sparseContext(maxStoredContext - 1))
-		if _, err := m[0].Put(h.next("y"), "", "", 0); errors.Is(err, leases.ErrExhausted) {
+		if _, err := m[0].Put(h.next("y"), nil, "", "", 0); errors.Is(err, leases.ErrExhausted) {
 			rejected++
 		} else if err != nil {
 			t.Errorf("put %d: %v", i, err)
@@ -214,7 +214,8 @@ func TestContextsCountAgainstLimits(t *testing.T) {
 	h.context = vclock.NewContext(vclock.Interval{Actor: vclock.Actor{0xee}, From: 1, To: 1},
 		vclock.Interval{Actor: vclock.Actor{0xee}, From: 3, To: 3})
 	var exhausted *leases.ExhaustedError
-	if _, err := m[0].Put(h.next("z"), "", "", 0); !errors.As(err, &exhausted) || exhausted.Limit != maxStoredContext {
+	_, err := m[0].Put(h.next("z"), nil, "", "", 0)
+	if !errors.As(err, &exhausted) || exhausted.Limit != maxStoredContext {
 		t.Errorf("context over the limit: got %v", err)
 	}
 }

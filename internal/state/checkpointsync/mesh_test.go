@@ -163,7 +163,7 @@ func (m mesh) put(t *testing.T, member int, h *handle, data string) checkpoints.
 
 func (m mesh) apply(t *testing.T, member int, p checkpoints.Put) checkpoints.Version {
 	t.Helper()
-	v, err := m[member].Put(p, "node-"+site(member), site(member), 1)
+	v, err := m[member].Put(p, nil, "node-"+site(member), site(member), 1)
 	if err != nil {
 		t.Fatalf("member %s: put of %.20q, token %v, n %d: %.300s", site(member), p.Data, p.Token, p.N, err.Error())
 	}

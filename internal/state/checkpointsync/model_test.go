@@ -242,7 +242,7 @@ func (s *simulation) retry() {
 func (s *simulation) submit(h *modelHandle, member int, p sent) {
 	want, known := s.expected(member, p)
 	after := s.model.replaced(member, p)
-	v, err := s.stores[member].Put(p.put, "node", site(member), 1)
+	v, err := s.stores[member].Put(p.put, nil, "node", site(member), 1)
 	got := "accepted"
 	switch {
 	case errors.Is(err, checkpoints.ErrStale):

@@ -63,7 +63,7 @@ func putAt(t testing.TB, r *Replica, k checkpoints.Key, del bool) {
 	t.Helper()
 	v := checkpoints.NewView(k, r.Store().State(k))
 	p := checkpoints.Put{Key: k, Token: 1, Writer: checkpoints.Writer{1}, N: v.N + 1, Delete: del, Context: v.Context}
-	r.Put(p, 0, peers.Local, func(_ peers.Receipt, err error) {
+	r.Put(p, nil, 0, peers.Local, func(_ peers.Receipt, err error) {
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -122,13 +122,13 @@ func TestNonMembersAreRejected(t *testing.T) {
 	}
 
 	var got error
-	ra.Put(checkpoints.Put{Key: keyOf(2), Token: 1, Writer: checkpoints.Writer{1}, N: 1}, 0, peers.All,
+	ra.Put(checkpoints.Put{Key: keyOf(2), Token: 1, Writer: checkpoints.Writer{1}, N: 1}, nil, 0, peers.All,
 		func(_ peers.Receipt, err error) { got = err })
 	ra.SetMembers([]peers.Member{b, c})
 	if got == nil || ra.Store().Len() != 0 {
 		t.Errorf("got %v and %d keys after the removal", got, ra.Store().Len())
 	}
-	ra.Put(checkpoints.Put{Key: keyOf(2), Token: 1, Writer: checkpoints.Writer{1}, N: 2}, 0, peers.Local,
+	ra.Put(checkpoints.Put{Key: keyOf(2), Token: 1, Writer: checkpoints.Writer{1}, N: 2}, nil, 0, peers.Local,
 		func(_ peers.Receipt, err error) { got = err })
 	if !errors.Is(got, leases.ErrUnavailable) {
 		t.Errorf("got %v, want %v", got, leases.ErrUnavailable)
@@ -146,7 +146,7 @@ func TestQueueForSlowPeerIsLimited(t *testing.T) {
 	for i := range 3 * maxDirty {
 		k := checkpoints.Key{Lease: "jobs/1", Name: fmt.Sprint(i % (2 * maxDirty))}
 		v := checkpoints.NewView(k, ra.Store().State(k))
-		ra.Put(checkpoints.Put{Key: k, Token: 1, Writer: checkpoints.Writer{1}, N: v.N + 1, Context: v.Context}, 0,
+		ra.Put(checkpoints.Put{Key: k, Token: 1, Writer: checkpoints.Writer{1}, N: v.N + 1, Context: v.Context}, nil, 0,
 			peers.TwoSites, func(_ peers.Receipt, err error) {
 				if err == nil {
 					confirmed++
@@ -186,11 +186,11 @@ func TestExchangeRespectsBatchSize(t *testing.T) {
 			ra.Store().Put(checkpoints.Put{
 				Key: checkpoints.Key{Lease: fmt.Sprint("jobs/", i), Name: "offset"}, Token: 1,
 				Writer: checkpoints.Writer{1}, N: 1, Data: make([]byte, 20),
-			}, "a", "north", 0)
+			}, nil, "a", "north", 0)
 		}
 		ra.Store().Put(checkpoints.Put{
 			Key: keyOf(1), Token: 1, Writer: checkpoints.Writer{1}, N: 1, Data: make([]byte, checkpoints.MaxValue),
-		}, "a", "north", 0)
+		}, nil, "a", "north", 0)
 		connect(ra, rb)
 		if initiator == "empty" {
 			ra, rb = rb, ra
@@ -433,7 +433,7 @@ func BenchmarkIdle(b *testing.B) {
 		ra.Store().Put(checkpoints.Put{
 			Key: checkpoints.Key{Lease: fmt.Sprint("jobs/", i), Name: "offset"}, Token: 1,
 			Writer: checkpoints.Writer{1}, N: 1,
-		}, "a", "north", 0)
+		}, nil, "a", "north", 0)
 	}
 	connect(ra, rb)
 	exchange(b, ra, rb)
@@ -492,7 +492,7 @@ func TestPutFetchesUnknownDotsFirst(t *testing.T) {
 	}
 
 	var err error
-	cancel := ra.Put(next, 0, peers.Local, func(_ peers.Receipt, e error) { err = e })
+	cancel := ra.Put(next, nil, 0, peers.Local, func(_ peers.Receipt, e error) { err = e })
 	cancel()
 	cancel()
 	if !errors.Is(err, peers.ErrBehind) || ra.Store().Len() != 0 || ra.Status().Reads != 0 {

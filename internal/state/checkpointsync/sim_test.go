@@ -486,7 +486,7 @@ func (w *cluster) putWith(
 	id := len(w.ops[k])
 	w.ops[k] = append(w.ops[k], op{})
 	before := p.Store().counter
-	p.put(put, 0, want, done) // does not query peers for unknown dots
+	p.put(put, nil, 0, want, done) // does not query peers for unknown dots
 	if p.Store().counter == before {
 		return -1
 	}

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
@@ -75,11 +76,14 @@ func (s *Store) usage(lease string) usage {
 
 // Put stores a write whose token the caller has verified, and returns its version. If the store
 // already has this write or a later one by the same writer, Put returns that version instead. node
-// and site identify this member, and at is in Unix milliseconds.
+// and site identify this member, and at is in Unix milliseconds. The write counts against quota,
+// unless that is nil.
 //
 // On error nothing changes. The error matches checkpoints.ErrStale, leases.ErrInvalid,
 // leases.ErrExhausted or, if another member could accept the write, leases.ErrUnavailable.
-func (s *Store) Put(p checkpoints.Put, node, site string, at int64) (checkpoints.Version, error) {
+func (s *Store) Put(
+	p checkpoints.Put, quota *quotas.Quota, node, site string, at int64,
+) (checkpoints.Version, error) {
 	if err := s.validate(p); err != nil {
 		return checkpoints.Version{}, err
 	}
@@ -100,7 +104,7 @@ func (s *Store) Put(p checkpoints.Put, node, site string, at int64) (checkpoints
 	}
 
 	after := before.Write(s.withDuplicates(before, p.Context), d, value)
-	if err := s.checkLimits(p, before, after); err != nil {
+	if err := s.checkLimits(p, quota, before, after); err != nil {
 		return checkpoints.Version{}, err
 	}
 

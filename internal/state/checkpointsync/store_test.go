@@ -29,7 +29,7 @@ func TestPutIsIdempotent(t *testing.T) {
 	}
 	other := two
 	other.Data = []byte("2")
-	if _, err := m[0].Put(other, "", "", 0); !errors.Is(err, leases.ErrInvalid) {
+	if _, err := m[0].Put(other, nil, "", "", 0); !errors.Is(err, leases.ErrInvalid) {
 		t.Errorf("the same n for other data: got %v, want ErrInvalid", err)
 	}
 	if after := AppendState(nil, m[0].State(job)); string(after) != string(before) {
@@ -37,7 +37,7 @@ func TestPutIsIdempotent(t *testing.T) {
 	}
 	m.put(t, 0, newHandle(checkpoints.Key{Lease: "job", Name: "other"}, 7, 2), "next holder")
 	m.apply(t, 0, two)
-	if _, err := m[0].Put(h.next("three"), "", "", 0); !errors.Is(err, checkpoints.ErrStale) {
+	if _, err := m[0].Put(h.next("three"), nil, "", "", 0); !errors.Is(err, checkpoints.ErrStale) {
 		t.Errorf("a new put: got %v, want ErrStale", err)
 	}
 }
@@ -79,7 +79,7 @@ func TestNMustIncrease(t *testing.T) {
 		second.readFrom(m[0])
 		second.n = 2
 		want := "5 first | 5 second"
-		if _, err := m[0].Put(second.next("second"), "", "", 0); without.On(rules.PutIncreasingN) {
+		if _, err := m[0].Put(second.next("second"), nil, "", "", 0); without.On(rules.PutIncreasingN) {
 			if !errors.Is(err, leases.ErrInvalid) {
 				t.Errorf("got %v, want ErrInvalid", err)
 			}
@@ -152,7 +152,7 @@ func TestPutRejectsStaleToken(t *testing.T) {
 			tt.seen(t, m, h)
 			before := AppendState(nil, m[0].State(job))
 			var stale *checkpoints.StaleError
-			_, err := m[0].Put(h.next("late"), "", "", 0)
+			_, err := m[0].Put(h.next("late"), nil, "", "", 0)
 			if !errors.As(err, &stale) || !errors.Is(err, checkpoints.ErrStale) ||
 				*stale != (checkpoints.StaleError{Lease: "job", Token: 5, Known: 7}) {
 				t.Errorf("got %v", err)
@@ -191,11 +191,11 @@ func TestPutRejectsFutureLocalDots(t *testing.T) {
 	h.context = vclock.UpTo(m[1].actor, vclock.MaxCounter)
 	m.put(t, 0, h, "one")
 	m.join(1, 0)
-	if _, err := m[1].Put(h.next("two"), "", "", 0); !errors.Is(err, leases.ErrInvalid) {
+	if _, err := m[1].Put(h.next("two"), nil, "", "", 0); !errors.Is(err, leases.ErrInvalid) {
 		t.Errorf("future dots in the request: got %v, want ErrInvalid", err)
 	}
 	h.context = vclock.Context{}
-	if _, err := m[1].Put(h.next("two"), "", "", 0); !errors.Is(err, leases.ErrUnavailable) {
+	if _, err := m[1].Put(h.next("two"), nil, "", "", 0); !errors.Is(err, leases.ErrUnavailable) {
 		t.Errorf("future dots in the stored context: got %v, want ErrUnavailable", err)
 	}
 	m.put(t, 0, h, "two")
@@ -225,7 +225,7 @@ func TestPutRejectsInvalidFields(t *testing.T) {
 		p := newHandle(job, 5, 1).next("data")
 		tt.mutate(&p)
 		var invalid *leases.InvalidError
-		if _, err := m[0].Put(p, "", "", 0); !errors.As(err, &invalid) || invalid.Field != tt.field ||
+		if _, err := m[0].Put(p, nil, "", "", 0); !errors.As(err, &invalid) || invalid.Field != tt.field ||
 			invalid.Want == "" {
 			t.Errorf("%s: got %v", tt.field, err)
 		}

@@ -63,7 +63,7 @@ func (j *watermarkJob) save(p *proc) {
 	}
 	try := func(want peers.Confirmation, steps int) (peers.Receipt, error) {
 		var o outcome
-		cancel := p.Put(put, 0, want, func(r peers.Receipt, err error) { o = outcome{r, err, true} })
+		cancel := p.Put(put, nil, 0, want, func(r peers.Receipt, err error) { o = outcome{r, err, true} })
 		if j.whileStoring != nil && !o.done {
 			j.whileStoring()
 		}

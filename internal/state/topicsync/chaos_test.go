@@ -97,7 +97,7 @@ func (o *chaosRun) act() {
 		}
 	case k < 40:
 		p := topics.Publish{Topic: topic, Payload: make([]byte, o.IntN(100)), After: o.readers[topic].position}
-		n.Publish(p, peers.Confirmation(o.IntN(3)), o.now.Add(time.Second), func(peers.Receipt, error) {})
+		n.Publish(p, nil, peers.Confirmation(o.IntN(3)), o.now.Add(time.Second), func(peers.Receipt, error) {})
 	case k == 40 && o.IntN(4) == 0:
 		o.restart(n, o.broken)
 	case k == 41 && o.IntN(3) == 0:

@@ -44,9 +44,9 @@ func TestRemovalFailsPendingPublishes(t *testing.T) {
 	a := w.nodes[0]
 	got, waited := errors.New("not called"), errors.New("not called")
 	var receipt peers.Receipt
-	a.Publish(topics.Publish{Topic: "t"}, peers.All, w.now.Add(time.Second),
+	a.Publish(topics.Publish{Topic: "t"}, nil, peers.All, w.now.Add(time.Second),
 		func(r peers.Receipt, err error) { receipt, got = r, err })
-	a.Publish(topics.Publish{Topic: "u", After: unknownPosition}, peers.Local, w.now.Add(time.Second),
+	a.Publish(topics.Publish{Topic: "u", After: unknownPosition}, nil, peers.Local, w.now.Add(time.Second),
 		func(_ peers.Receipt, err error) { waited = err })
 	a.SetMembers([]peers.Member{w.nodes[1].Member})
 	w.deliverAll()
@@ -69,7 +69,7 @@ func TestSetIDKeepsMessagesAndCounter(t *testing.T) {
 	w.partition(eastern)
 	var receipt peers.Receipt
 	var got error
-	a.Publish(topics.Publish{Topic: "t", Payload: []byte("y")}, peers.All, w.now.Add(time.Minute),
+	a.Publish(topics.Publish{Topic: "t", Payload: []byte("y")}, nil, peers.All, w.now.Add(time.Minute),
 		func(r peers.Receipt, err error) { receipt, got = r, err })
 
 	a.ID = "id0.again"

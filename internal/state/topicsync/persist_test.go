@@ -83,7 +83,7 @@ func crashes(seed uint64, broken rules.Set) error {
 		for range 200 {
 			w.step()
 			if n := w.randomNode(); n.Replica != nil && w.IntN(10) == 0 {
-				n.Publish(topics.Publish{Topic: "t"}, peers.TwoSites, w.now.Add(time.Second),
+				n.Publish(topics.Publish{Topic: "t"}, nil, peers.TwoSites, w.now.Add(time.Second),
 					func(r peers.Receipt, err error) {
 						if err == nil {
 							confirmed = confirmed.Union(vclock.Dots(r.Dot))

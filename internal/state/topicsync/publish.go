@@ -29,6 +29,7 @@ type pending struct {
 // Publish waits for the messages in p.After, appends p, and calls done once it is confirmed,
 // possibly before returning. Dots that no member has were lost in a crash and are omitted from
 // After. If a message with the same ID is still retained, Publish confirms that one instead.
+// A new message counts against quota, unless that is nil.
 //
 // The receipt's Context is After plus the new dot. A publisher that chains receipts without reading
 // gains an interval for each interleaved message, and eventually exceeds topics.MaxContext. See
@@ -37,7 +38,8 @@ type pending struct {
 // After leases.ErrInvalid, leases.ErrExhausted, peers.ErrBehind or peers.ErrNotMember, nothing was
 // changed. If confirmation misses the deadline, done receives a *peers.UnconfirmedError.
 func (r *Replica) Publish(
-	p topics.Publish, want peers.Confirmation, deadline clock.Instant, done func(peers.Receipt, error),
+	p topics.Publish, quota *quotas.Quota, want peers.Confirmation, deadline clock.Instant,
+	done func(peers.Receipt, error),
 ) {
 	err := topics.ValidateTopic(p.Topic)
 	if err == nil {
@@ -54,7 +56,7 @@ func (r *Replica) Publish(
 	r.await(p.Topic, p.After, deadline, func(err error) {
 		var d vclock.Dot
 		if err = cmp.Or(err, r.checkMember()); err == nil {
-			d, err = r.publish(p)
+			d, err = r.publish(p, quota)
 		}
 		if err != nil {
 			done(peers.Receipt{}, err)
@@ -93,7 +95,7 @@ func (r *Replica) PublishReserved(topic string, payload []byte, at int64) (vcloc
 		return vclock.Dot{}, err
 	}
 
-	d, err := r.publish(p)
+	d, err := r.publish(p, nil)
 	r.advance()
 	return d, err
 }
@@ -134,7 +136,7 @@ func (r *Replica) validatePosition(topic string, c vclock.Context) error {
 }
 
 // publish appends p or returns the dot of an existing copy. The caller has waited for p.After.
-func (r *Replica) publish(p topics.Publish) (vclock.Dot, error) {
+func (r *Replica) publish(p topics.Publish, quota *quotas.Quota) (vclock.Dot, error) {
 	l := r.log(p.Topic)
 	if d, ok := l.lookup(p.ID); r.rules.On(rules.TopicDeduplicate) && ok {
 		return d, l.checkDuplicate(d, p)
@@ -145,7 +147,7 @@ func (r *Replica) publish(p topics.Publish) (vclock.Dot, error) {
 		After: r.dependencies(l, p.After), ID: p.ID,
 		Payload: bytes.Clone(p.Payload), Node: r.cfg.Self.Name, Site: r.cfg.Self.Site, At: p.At,
 	}
-	if err := r.checkLimits(l, m, p.Quota); err != nil {
+	if err := r.checkLimits(l, m, quota); err != nil {
 		return vclock.Dot{}, err
 	}
 

@@ -87,7 +87,7 @@ func TestPublishFetchesMissingDependencies(t *testing.T) {
 	w.deliverAll()
 	// Only a has x, and a is unreachable.
 	var got error
-	b.Publish(topics.Publish{Topic: "t", Payload: []byte("y"), After: x}, peers.Local, w.now.Add(time.Minute),
+	b.Publish(topics.Publish{Topic: "t", Payload: []byte("y"), After: x}, nil, peers.Local, w.now.Add(time.Minute),
 		func(_ peers.Receipt, err error) { got = err })
 	w.deliverAll()
 	var behind *peers.BehindError
@@ -101,7 +101,7 @@ func TestPublishFetchesMissingDependencies(t *testing.T) {
 	w.heal(func(n *node) bool { return n == a })
 	var receipt peers.Receipt
 	got = peers.ErrBehind
-	e.Publish(topics.Publish{Topic: "t", Payload: []byte("y"), After: x}, peers.All, w.now.Add(time.Minute),
+	e.Publish(topics.Publish{Topic: "t", Payload: []byte("y"), After: x}, nil, peers.All, w.now.Add(time.Minute),
 		func(r peers.Receipt, err error) { receipt, got = r, err })
 	w.deliverAll()
 	w.check(t)
@@ -124,7 +124,7 @@ func TestPublishOmitsLostDependencies(t *testing.T) {
 	w.heal(eastern)
 	w.deliverAll()
 	var got error = peers.ErrBehind
-	b.Publish(topics.Publish{Topic: "t", Payload: []byte("y"), After: x}, peers.TwoSites, w.now.Add(time.Minute),
+	b.Publish(topics.Publish{Topic: "t", Payload: []byte("y"), After: x}, nil, peers.TwoSites, w.now.Add(time.Minute),
 		func(_ peers.Receipt, err error) { got = err })
 	w.deliverAll()
 	w.check(t)
@@ -250,7 +250,7 @@ func TestPublishWaitsForRequestedConfirmation(t *testing.T) {
 		}
 		got, done := peers.Receipt{}, 0
 		var err error
-		w.nodes[0].Publish(topics.Publish{Topic: "t", Payload: []byte("x")}, c.want, w.now.Add(time.Second),
+		w.nodes[0].Publish(topics.Publish{Topic: "t", Payload: []byte("x")}, nil, c.want, w.now.Add(time.Second),
 			func(r peers.Receipt, e error) {
 				got, err = r, e
 				done++
@@ -278,12 +278,13 @@ func TestPublishIsIdempotentAtAnyMember(t *testing.T) {
 	want(t, "again", []any{again.Dot, err, done}, []any{first.Dot, nil, true})
 	w.deliverAll()
 	var other peers.Receipt
-	w.nodes[1].Publish(p, peers.TwoSites, w.now.Add(time.Second), func(r peers.Receipt, e error) { other, err = r, e })
+	w.nodes[1].Publish(p, nil, peers.TwoSites, w.now.Add(time.Second),
+		func(r peers.Receipt, e error) { other, err = r, e })
 	w.deliverAll()
 	want(t, "elsewhere", []any{other.Dot, err}, []any{first.Dot, nil})
 	want(t, "contents", len(w.nodes[1].contents("t")), 1)
 	var all peers.Receipt
-	w.nodes[2].Publish(p, peers.All, w.now.Add(time.Second), func(r peers.Receipt, e error) { all, err = r, e })
+	w.nodes[2].Publish(p, nil, peers.All, w.now.Add(time.Second), func(r peers.Receipt, e error) { all, err = r, e })
 	w.deliverAll()
 	want(t, "confirmed elsewhere", []any{all.Dot, all.Confirmed, err}, []any{first.Dot, peers.All, nil})
 
@@ -500,7 +501,7 @@ func TestRemovedPeerIsIgnored(t *testing.T) {
 	a, b := w.nodes[0], w.nodes[1]
 	w.crash(w.nodes[2])
 	var got error
-	a.Publish(topics.Publish{Topic: "t"}, peers.All, w.now.Add(time.Minute),
+	a.Publish(topics.Publish{Topic: "t"}, nil, peers.All, w.now.Add(time.Minute),
 		func(_ peers.Receipt, err error) { got = err })
 	w.deliverAll()
 	a.SetMembers([]peers.Member{a.Member, b.Member})

@@ -295,7 +295,7 @@ func (w *cluster) checkCausal(topic string) {
 
 // publish calls Publish. done reports whether it completed synchronously.
 func (n *node) publish(p topics.Publish, want peers.Confirmation) (receipt peers.Receipt, err error, done bool) {
-	n.Publish(p, want, n.now.Add(time.Minute), func(r peers.Receipt, e error) { receipt, err, done = r, e, true })
+	n.Publish(p, nil, want, n.now.Add(time.Minute), func(r peers.Receipt, e error) { receipt, err, done = r, e, true })
 	return receipt, err, done
 }
 

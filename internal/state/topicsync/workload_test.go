@@ -218,7 +218,7 @@ func (p *publisher) begin() {
 func (p *publisher) send() {
 	at, lost := p.at, p.IntN(5) == 0
 	p.busy = true
-	at.Publish(p.msg, peers.Confirmation(p.IntN(2)), at.now.Add(2*time.Second), func(r peers.Receipt, err error) {
+	at.Publish(p.msg, nil, peers.Confirmation(p.IntN(2)), at.now.Add(2*time.Second), func(r peers.Receipt, err error) {
 		p.busy = false
 		if err != nil || lost {
 			p.at = p.randomNode()

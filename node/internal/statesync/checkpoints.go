@@ -113,8 +113,9 @@ func (s *Syncer) writeResponse(r peers.Receipt, err error) (peers.Receipt, error
 }
 
 func (s *Syncer) put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
+	quota := s.cfg.CheckpointQuota(ctx, p.Key.Lease)
 	return s.confirm(ctx, p.Key, func(done func(peers.Receipt, error)) func() {
-		return s.checkpoints.Put(p, time.Now().UnixMilli(), want, done)
+		return s.checkpoints.Put(p, quota, time.Now().UnixMilli(), want, done)
 	})
 }
 

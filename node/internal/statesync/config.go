@@ -9,6 +9,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/gossip"
@@ -19,7 +20,7 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
-// Config configures a Syncer. Only TLS and Gossip may be nil.
+// Config configures a Syncer. Only TLS, Gossip and the quota functions may be nil.
 type Config struct {
 	Name, Site      string
 	Ephemeral       bool // members never return after they stop
@@ -31,6 +32,11 @@ type Config struct {
 	TopicLimits, JournalLimits topics.Limits
 	MaxTopics                  int
 	MaxTopicBytes              uint64
+
+	// CheckpointQuota and TopicQuota return the quota that a write by the caller of ctx counts against,
+	// or nil if the caller has none.
+	CheckpointQuota func(ctx context.Context, lease string) *quotas.Quota
+	TopicQuota      func(ctx context.Context, topic string) *quotas.Quota
 
 	Membership Membership
 	Tokens     TokenVerifier

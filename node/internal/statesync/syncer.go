@@ -60,6 +60,14 @@ const (
 
 // New returns a Syncer that stops when ctx ends. Call Restore, if there is a file, and then Run.
 func New(ctx context.Context, cfg Config) *Syncer {
+	noQuota := func(context.Context, string) *quotas.Quota { return nil }
+	if cfg.CheckpointQuota == nil {
+		cfg.CheckpointQuota = noQuota
+	}
+	if cfg.TopicQuota == nil {
+		cfg.TopicQuota = noQuota
+	}
+
 	s := &Syncer{
 		ctx: ctx, cfg: cfg, keyChanges: newNotifier[checkpoints.Key](), topicChanges: newNotifier[string](),
 		flusher: newFlusher(cfg.Fail),

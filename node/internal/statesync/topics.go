@@ -54,9 +54,10 @@ func (s topicBackend) Publish(ctx context.Context, p topics.Publish, want peers.
 		p.ID.Publisher = [16]byte(sum[:])
 	}
 
+	quota := s.cfg.TopicQuota(ctx, p.Topic)
 	until := s.confirmDeadline(ctx)
 	s.links.update(func() {
-		s.topics.Publish(p, want, until, func(r peers.Receipt, err error) {
+		s.topics.Publish(p, quota, want, until, func(r peers.Receipt, err error) {
 			results <- writeResult{r, err, s.storedMessage(r)}
 		})
 	})
