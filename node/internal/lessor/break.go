@@ -10,37 +10,61 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// Break revokes a lease (W7). It requires the token, so that a delayed duplicate cannot revoke a
-// later lease (S51).
-func (le *Lessor) Break(ctx context.Context, h leases.Ref, now bool) (leases.BreakResult, error) {
-	if err := le.validateRef(h); err != nil {
+// Break revokes a lease for an operator (W7). Normally the lease is only marked as broken: renewals
+// fail, and the name stays held until the holder releases it or its deadline passes, so the holder
+// has time to stop. With now, the name is free at once, and only fencing protects the holder's data.
+//
+// Break requires the token, so that a delayed duplicate cannot revoke a later lease (S51).
+func (le *Lessor) Break(ctx context.Context, ref leases.Ref, now bool) (leases.BreakResult, error) {
+	if err := le.validateRef(ref); err != nil {
 		return leases.BreakResult{}, err
 	}
-	if l := le.find(h.Name); !le.cfg.Rules.On(rules.BreakToken) && l != nil {
-		h.Token = l.Token
+
+	// Tests turn this rule off to show what happens if the token is ignored.
+	current := le.find(ref.Name)
+	if !le.cfg.Rules.On(rules.BreakToken) && current != nil {
+		ref.Token = current.Token
 	}
 
-	le.cfg.Log.Info("breaking lease", "lease", h.Name, "token", uint64(h.Token), "now", now)
-	r, err := le.proposeAndWait(ctx, table.Op{Kind: table.KindBreak, Name: h.Name, Token: h.Token, Now: now})
-	if err == nil && (r.Outcome == table.Broken || r.Outcome == table.Freed && !r.Lease.Broken) {
-		le.cfg.Metrics.breaks.Inc()
-	}
+	le.cfg.Log.Info("breaking lease", "lease", ref.Name, "token", uint64(ref.Token), "now", now)
 
-	switch {
-	case errors.Is(err, leases.ErrGrace):
+	result, err := le.proposeAndWait(ctx, table.Op{Kind: table.KindBreak, Name: ref.Name, Token: ref.Token, Now: now})
+	if errors.Is(err, leases.ErrGrace) {
+		// The lease is unknown after a takeover, but may still be reclaimed. The operator must retry.
 		return leases.BreakResult{}, errs.Errorf(leases.ErrUnavailable, "%v", err)
-	case err != nil:
-		return leases.BreakResult{}, err
-	case r.Outcome == table.Freed:
-		return leases.BreakResult{Ended: true}, nil
-	case r.Outcome == table.Broken, r.Outcome == table.Repeated:
-		le.mu.Lock()
-		defer le.mu.Unlock()
-		if l := le.find(h.Name); l != nil && l.Token == h.Token {
-			return leases.BreakResult{MaxRemaining: le.replicator.maxRemaining(l)}, nil
-		}
-		return leases.BreakResult{Ended: true}, nil // it ended in the meantime
-	default:
-		return leases.BreakResult{}, notHeld(h, r.End)
 	}
+	if err != nil {
+		return leases.BreakResult{}, err
+	}
+
+	// A lease is counted only the first time that it is broken.
+	switch result.Outcome {
+	case table.Freed:
+		if !result.Lease.Broken {
+			le.cfg.Metrics.breaks.Inc()
+		}
+		return leases.BreakResult{Ended: true}, nil
+
+	case table.Broken:
+		le.cfg.Metrics.breaks.Inc()
+		return le.describeBroken(ref), nil
+
+	case table.Repeated:
+		return le.describeBroken(ref), nil
+
+	default:
+		return leases.BreakResult{}, notHeld(ref, result.End)
+	}
+}
+
+// describeBroken says how long a broken lease can still last, or that it has ended in the meantime.
+func (le *Lessor) describeBroken(ref leases.Ref) leases.BreakResult {
+	le.mu.Lock()
+	defer le.mu.Unlock()
+
+	l := le.find(ref.Name)
+	if l == nil || l.Token != ref.Token {
+		return leases.BreakResult{Ended: true}
+	}
+	return leases.BreakResult{MaxRemaining: le.replicator.maxRemaining(l)}
 }

@@ -10,116 +10,147 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 )
 
-// leaseDeadline is the in-memory state for one lease.
-type leaseDeadline struct {
-	leases.Ref
-	deadline clock.Instant
-	// waited is set from a queued grant until its first renewal. The first deadline may be shorter
-	// than the TTL, so every response must carry this flag.
-	waited bool
-
-	checkAt clock.Instant // orders the heap
-	index   int           // in the heap; -1 once the expiry is proposed, after which renewals fail
-}
-
-func (d *leaseDeadline) expiring() bool { return d.index < 0 }
-
-// deadlineTracker holds lease deadlines and orders them for expiry. Renewals leave the heap alone;
-// an entry that comes up too early is pushed back. Lessor.mu guards it.
+// deadlineTracker holds the deadlines of a leader's or delegate's leases, which the lease table does
+// not store, and tells the expiry loop (expiry.go) which one is next.
+//
+// The simple design is a heap ordered by deadline. But renewals are far more common than expiries,
+// and each would have to reorder it. So the heap is ordered by checkAt, and a renewal moves only the
+// deadline. When an entry comes up before its deadline, the expiry loop pushes it back.
+//
+// Every entry of byName is in the heap, except while its expiry is in flight. Having one entry per
+// lease, the tracker also counts the leases for quotas. Lessor.mu guards it.
 type deadlineTracker struct {
 	byName  map[string]*leaseDeadline
 	due     expiryHeap
 	wakesAt clock.Instant // when the expiry loop runs next
-	wake    chan struct{} // signals an entry before wakesAt
+	wake    chan struct{} // wakes the loop for an entry before wakesAt; capacity 1
 	byQuota []quotaCount  // only for quotas that matching has seen
 
-	spare []*leaseDeadline // unused entries, up to its capacity
+	spare []*leaseDeadline // entries to reuse, so that a grant need not allocate; at most maxSpareDeadlines
 }
 
-// quotaCount is the number of leases with one of a quota's names.
+const (
+	initialHeapCapacity = 16
+	maxSpareDeadlines   = 64
+)
+
+// leaseDeadline is the in-memory state for one lease.
+type leaseDeadline struct {
+	leases.Ref
+	deadline clock.Instant // when the lease expires unless it is renewed
+
+	// waited is set from a grant out of the queue until its first renewal. The first deadline may be
+	// shorter than the TTL, so every response to that attempt must carry this flag (S45).
+	waited bool
+
+	checkAt clock.Instant // when the expiry loop looks at it next
+	index   int           // in the heap, or notInHeap
+}
+
+const notInHeap = -1
+
+// expiring reports whether the lease's expiry is in flight.
+func (d *leaseDeadline) expiring() bool { return d.index == notInHeap }
+
+// quotaCount is the number of leases whose names count against a quota.
 type quotaCount struct {
-	quota *quotas.Quota
-	n     int
+	quota  *quotas.Quota
+	leases int
 }
 
+// reset prepares an empty tracker.
 func (t *deadlineTracker) reset() {
-	t.byName, t.byQuota, t.wake = map[string]*leaseDeadline{}, nil, make(chan struct{}, 1)
-	t.due, t.spare = make(expiryHeap, 0, 16), make([]*leaseDeadline, 0, 64)
+	t.byName = map[string]*leaseDeadline{}
+	t.byQuota = nil
+	t.wake = make(chan struct{}, 1)
+	t.due = make(expiryHeap, 0, initialHeapCapacity)
+	t.spare = make([]*leaseDeadline, 0, maxSpareDeadlines)
 }
 
+// track starts tracking a lease.
 func (t *deadlineTracker) track(l *leases.Lease, deadline clock.Instant, waited bool) {
-	if old := t.byName[l.Name]; old != nil { // it was transferred
+	// A transfer replaces a lease without freeing its name first.
+	if old := t.byName[l.Name]; old != nil {
 		t.forget(old.Ref)
 	}
 
-	var d *leaseDeadline
+	var entry *leaseDeadline
 	if n := len(t.spare); n > 0 {
-		d = t.spare[n-1]
+		entry = t.spare[n-1]
 		t.spare = t.spare[:n-1]
 	} else {
-		d = new(leaseDeadline)
+		entry = new(leaseDeadline)
 	}
+	*entry = leaseDeadline{Ref: l.Ref(), deadline: deadline, waited: waited}
 
-	*d = leaseDeadline{Ref: l.Ref(), deadline: deadline, waited: waited}
-	t.byName[l.Name] = d
-	t.count(l.Name, 1)
-	t.schedule(d, deadline)
+	t.byName[l.Name] = entry
+	t.addToQuotas(l.Name, 1)
+	t.schedule(entry, deadline)
 }
 
-func (t *deadlineTracker) forget(h leases.Ref) {
-	d := t.byName[h.Name]
-	if d == nil || d.Token != h.Token {
+// forget stops tracking a lease that has ended. It ignores any other lease of the same name.
+func (t *deadlineTracker) forget(ref leases.Ref) {
+	entry := t.byName[ref.Name]
+	if entry == nil || entry.Token != ref.Token {
 		return
 	}
 
-	delete(t.byName, h.Name)
-	t.count(h.Name, -1)
-	if d.expiring() {
-		return // proposeExpiry still refers to it
+	delete(t.byName, ref.Name)
+	t.addToQuotas(ref.Name, -1)
+
+	if entry.expiring() {
+		return // proposeExpiry still refers to the entry, so it must not be reused
 	}
 
-	heap.Remove(&t.due, d.index)
-	if len(t.spare) < cap(t.spare) {
-		t.spare = append(t.spare, d)
+	heap.Remove(&t.due, entry.index)
+	if len(t.spare) < maxSpareDeadlines {
+		t.spare = append(t.spare, entry)
 	}
 }
 
-func (t *deadlineTracker) count(name string, n int) {
-	for i, c := range t.byQuota {
-		if c.quota.Match(name) {
-			t.byQuota[i].n += n
-		}
-	}
-}
+// schedule adds entry to the heap, and makes sure that the expiry loop runs by the given time.
+func (t *deadlineTracker) schedule(entry *leaseDeadline, at clock.Instant) {
+	entry.checkAt = at
+	heap.Push(&t.due, entry)
 
-// matching returns the number of leases with one of q's names. Only the first call for those names
-// visits every lease.
-func (t *deadlineTracker) matching(q *quotas.Quota) (n int) {
-	for _, c := range t.byQuota {
-		if slices.Equal(c.quota.Names, q.Names) { // each reload of the policy creates new quotas
-			return c.n
-		}
-	}
-	for name := range t.byName { //arch:any-order it counts them
-		if q.Match(name) {
-			n++
-		}
-	}
-	t.byQuota = append(t.byQuota, quotaCount{q, n})
-	return n
-}
-
-// schedule adds d to the heap.
-func (t *deadlineTracker) schedule(d *leaseDeadline, at clock.Instant) {
-	d.checkAt = at
-	heap.Push(&t.due, d)
 	if at < t.wakesAt {
 		t.wakesAt = at
 		await.Signal(t.wake)
 	}
 }
 
-// expiryHeap is a min-heap ordered by time.
+// addToQuotas adds delta to the count of each quota that name counts against.
+func (t *deadlineTracker) addToQuotas(name string, delta int) {
+	for i, count := range t.byQuota {
+		if count.quota.Match(name) {
+			t.byQuota[i].leases += delta
+		}
+	}
+}
+
+// matching returns the number of leases that count against quota. Only the first call for its names
+// visits every lease. From then on, track and forget keep the count up to date.
+func (t *deadlineTracker) matching(quota *quotas.Quota) int {
+	// Each reload of the policy creates new quotas, so compare their names and not the pointers.
+	for _, count := range t.byQuota {
+		if slices.Equal(count.quota.Names, quota.Names) {
+			return count.leases
+		}
+	}
+
+	n := 0
+	for name := range t.byName { //arch:any-order it counts them
+		if quota.Match(name) {
+			n++
+		}
+	}
+
+	t.byQuota = append(t.byQuota, quotaCount{quota: quota, leases: n})
+	return n
+}
+
+// expiryHeap implements heap.Interface, with the earliest checkAt first. It maintains each entry's
+// index, so that a released lease can be removed from the middle.
 type expiryHeap []*leaseDeadline
 
 func (h expiryHeap) Len() int           { return len(h) }
@@ -127,18 +158,22 @@ func (h expiryHeap) Less(i, j int) bool { return h[i].checkAt < h[j].checkAt }
 
 func (h expiryHeap) Swap(i, j int) {
 	h[i], h[j] = h[j], h[i]
-	h[i].index, h[j].index = i, j
+	h[i].index = i
+	h[j].index = j
 }
 
 func (h *expiryHeap) Push(x any) {
-	d := x.(*leaseDeadline)
-	d.index = len(*h)
-	*h = append(*h, d)
+	entry := x.(*leaseDeadline)
+	entry.index = len(*h)
+	*h = append(*h, entry)
 }
 
 func (h *expiryHeap) Pop() any {
 	last := len(*h) - 1
-	d := (*h)[last]
-	(*h)[last], *h, d.index = nil, (*h)[:last], -1
-	return d
+	entry := (*h)[last]
+	entry.index = notInHeap
+
+	(*h)[last] = nil
+	*h = (*h)[:last]
+	return entry
 }

@@ -13,10 +13,16 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 )
 
-// ServeDelegate handles a member's request about the lease on a domain. Such requests never queue.
-func (le *Lessor) ServeDelegate(ctx context.Context, op table.Op, proof leases.Proof) (resp delegation.Response) {
-	if resp.Err = errors.Join(op.Validate(), leases.ValidateDomain(op.Name)); resp.Err != nil {
-		return resp
+// A domain such as "@jobs" is itself a lease in the cluster's table, called the delegation. The
+// member that holds it grants the names under it from memory (see Domain). This file is the other
+// side of that: the cluster's lessor, which grants and renews delegations and reserves the blocks of
+// fencing tokens that a delegate hands out (protocol section 9).
+
+// ServeDelegate handles a member's request about the lease on a domain. Such requests have no open
+// session and never queue. Only a reclaim uses proof.
+func (le *Lessor) ServeDelegate(ctx context.Context, op table.Op, proof leases.Proof) delegation.Response {
+	if err := errors.Join(op.Validate(), leases.ValidateDomain(op.Name)); err != nil {
+		return delegation.Response{Err: err}
 	}
 
 	ref := leases.Ref{Name: op.Name, Token: op.Token}
@@ -24,43 +30,28 @@ func (le *Lessor) ServeDelegate(ctx context.Context, op table.Op, proof leases.P
 	case table.KindDelegate:
 		return le.delegate(ctx, op)
 	case table.KindReserve:
-		r, err := le.proposeAndWait(ctx, op)
-		if err == nil && r.Outcome == table.Reserved {
-			return delegation.Response{Block: r.Block}
-		}
-		resp.Err = le.delegationError(ref, r, err)
+		return le.reserveTokens(ctx, op)
 	case table.KindRenew:
-		resp.Err = single(le.renew(ctx, op.Session, []leases.Ref{ref}))
+		return delegation.Response{Err: le.renewDelegation(ctx, op.Session, ref)}
 	case table.KindReclaim:
-		resp.Err = single(le.reclaim(ctx, &session{id: op.Session, quota: noQuota}, op.Epoch, []leases.ReclaimRequest{
-			{
-				Ref: ref, Proof: proof, TTL: op.TTL, Owner: op.Owner, Attributes: op.Attributes,
-				AcquiredAt: op.AcquiredAt,
-			},
-		}))
+		return delegation.Response{Err: le.reclaimDelegation(ctx, op, proof)}
 	case table.KindRelease:
-		resp.Err = le.release(ctx, op.Session, ref)
+		return delegation.Response{Err: le.release(ctx, op.Session, ref)}
 	default:
-		resp.Err = leases.Invalidf("op", op.Kind.String(), "delegate, reserve, renew, reclaim or release")
+		err := leases.Invalidf("op", op.Kind.String(), "delegate, reserve, renew, reclaim or release")
+		return delegation.Response{Err: err}
 	}
-	return resp
 }
 
-func noQuota(string) *quotas.Quota { return nil }
-
-func single(results []error, err error) error {
-	if err != nil {
-		return err
-	}
-	return results[0]
-}
-
-// delegate grants or replaces a domain. Config.Limits.TTL does not apply, because it already limits
-// the leases that the domain must cover.
+// delegate grants a free domain, or replaces the delegation that has op's token (D5). The response
+// includes the first block of tokens.
 func (le *Lessor) delegate(ctx context.Context, op table.Op) delegation.Response {
+	// Config.Limits.TTL does not apply, because a delegation must outlast leases with that TTL.
 	if op.TTL > leases.MaxTTL {
 		return delegation.Response{Err: leases.Invalidf("ttl", op.TTL, "at most %v", leases.MaxTTL)}
 	}
+
+	// The TTL ceiling applies as it does to any lease (W5).
 	if le.authority != nil {
 		if err := le.authority.WaitForTTL(ctx, op.TTL); err != nil {
 			return delegation.Response{Err: err}
@@ -68,14 +59,11 @@ func (le *Lessor) delegate(ctx context.Context, op table.Op) delegation.Response
 	}
 
 	op.AcquiredAt = time.Now()
+	ref := leases.Ref{Name: op.Name, Token: op.Token}
+
+	// The callback builds the response, because a grant needs its deadline even if ctx has ended.
 	done := make(chan delegation.Response, 1)
-	finish := func(r table.Result, err error) {
-		if err == nil && (r.Outcome == table.Granted || r.Outcome == table.Transferred || r.Outcome == table.Repeated) {
-			done <- delegation.Response{Grant: le.grant(&pendingAcquire{}, r), Block: r.Block}
-			return
-		}
-		done <- delegation.Response{Err: le.delegationError(leases.Ref{Name: op.Name, Token: op.Token}, r, err)}
-	}
+	finish := func(result table.Result, err error) { done <- le.finishDelegate(ref, result, err) }
 
 	le.mu.Lock()
 	if err := le.checkCeiling(op.TTL); err != nil {
@@ -83,8 +71,8 @@ func (le *Lessor) delegate(ctx context.Context, op table.Op) delegation.Response
 	} else {
 		le.proposeGrant(op, finish)
 	}
-
 	le.mu.Unlock()
+
 	select {
 	case resp := <-done:
 		return resp
@@ -93,19 +81,78 @@ func (le *Lessor) delegate(ctx context.Context, op table.Op) delegation.Response
 	}
 }
 
-// delegationError explains a failed Delegate or Reserve op.
-func (le *Lessor) delegationError(ref leases.Ref, r table.Result, err error) error {
-	switch {
-	case err != nil:
+// finishDelegate handles the result of a Delegate op. The caller must hold mu.
+func (le *Lessor) finishDelegate(ref leases.Ref, result table.Result, err error) delegation.Response {
+	if err != nil {
+		return delegation.Response{Err: err}
+	}
+
+	switch result.Outcome {
+	case table.Granted, table.Transferred, table.Repeated:
+		const waited = false
+		return delegation.Response{Grant: le.completeGrant(result, waited), Block: result.Block}
+	default:
+		return delegation.Response{Err: le.delegationError(ref, result)}
+	}
+}
+
+// reserveTokens reserves another block of tokens for the holder of a domain (D3).
+func (le *Lessor) reserveTokens(ctx context.Context, op table.Op) delegation.Response {
+	result, err := le.proposeAndWait(ctx, op)
+	if err != nil {
+		return delegation.Response{Err: err}
+	}
+
+	if result.Outcome != table.Reserved {
+		ref := leases.Ref{Name: op.Name, Token: op.Token}
+		return delegation.Response{Err: le.delegationError(ref, result)}
+	}
+	return delegation.Response{Block: result.Block}
+}
+
+func (le *Lessor) renewDelegation(ctx context.Context, session leases.ID, ref leases.Ref) error {
+	results, err := le.renew(ctx, session, []leases.Ref{ref})
+	if err != nil {
 		return err
-	case r.Outcome == table.Absent:
-		return notHeld(ref, r.End)
-	case r.Outcome == table.Rejected:
-		return &leases.HeldError{Name: ref.Name, Holder: r.Lease.Owner, Since: r.Lease.AcquiredAt}
-	case r.Outcome == table.TokensExhausted:
+	}
+	return results[0]
+}
+
+// reclaimDelegation restores a delegation after a takeover, like any other lease (D6).
+func (le *Lessor) reclaimDelegation(ctx context.Context, op table.Op, proof leases.Proof) error {
+	req := leases.ReclaimRequest{
+		Ref:        leases.Ref{Name: op.Name, Token: op.Token},
+		Proof:      proof,
+		TTL:        op.TTL,
+		Owner:      op.Owner,
+		Attributes: op.Attributes,
+		AcquiredAt: op.AcquiredAt,
+	}
+
+	// A reclaim uses only the ID and the quotas of its session, and a member has no quotas.
+	member := &session{id: op.Session, quota: noQuota}
+
+	results, err := le.reclaim(ctx, member, op.Epoch, []leases.ReclaimRequest{req})
+	if err != nil {
+		return err
+	}
+	return results[0]
+}
+
+func noQuota(string) *quotas.Quota { return nil }
+
+// delegationError explains why the table refused a Delegate or Reserve op.
+func (le *Lessor) delegationError(ref leases.Ref, result table.Result) error {
+	switch result.Outcome {
+	case table.Absent:
+		return notHeld(ref, result.End)
+	case table.Rejected:
+		return &leases.HeldError{Name: ref.Name, Holder: result.Lease.Owner, Since: result.Lease.AcquiredAt}
+	case table.TokensExhausted:
 		return errs.Errorf(leases.ErrExhausted,
 			"domain %s has used up its fencing tokens until the next epoch; "+
 				"restore Raft mode and the arbiter (see coordd status)", ref.Name)
+	default:
+		return le.acquireError(ref.Name, result, nil)
 	}
-	return le.acquireError(ref.Name, r, nil)
 }

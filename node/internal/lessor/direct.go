@@ -10,74 +10,104 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// domainSession adds the direct path for a client in this process. Its calls apply the same ops as
-// any other, but bypass the wait queue. If one fails, nothing has changed, and the ordinary call
-// waits or finds the reason.
+// domainSession is a session with a Domain, whose table is in this process's memory. For a client in
+// the same process, the ordinary path's queue entry, callbacks and signed proof would cost more than
+// the op itself. domainSession therefore adds the direct path, which client/direct.go uses.
+//
+// AcquireNow and ReleaseNow apply the same ops as any other call, but in the caller's goroutine and
+// without the wait queue. They handle only the common case, and return no errors. If one fails,
+// nothing has changed, and the client makes the ordinary call, which waits or finds the reason.
+//
+// This path takes only microseconds, so every allocation counts. TestAllocationsPerPair in package
+// node limits them.
 type domainSession struct {
 	*session
-	r *domainReplicator
+	local *domainReplicator
 }
 
 // Open is like Lessor.Open, but the session also has the direct path.
 func (d *Domain) Open(
 	id leases.ID, info leases.Info, events func(leases.Event), quota func(name string) *quotas.Quota,
 ) (leases.Session, error) {
-	info.MaxTTL = d.cfg.Limits.TTL // a low TTL ceiling may keep it below the member's setting
+	// Under a low TTL ceiling, the delegation may cover less than the member's setting (D6).
+	info.MaxTTL = d.cfg.Limits.TTL
+
 	s, err := d.Lessor.Open(id, info, events, quota)
 	if err != nil {
 		return nil, err
 	}
-	return &domainSession{s.(*session), d.r}, nil
+	return &domainSession{session: s.(*session), local: d.local}, nil
 }
 
 // Clock returns the clock that AcquireNow reads.
 func (s *domainSession) Clock() clock.Clock { return s.lessor.cfg.Clock }
 
 // AcquireNow grants a free name that has no waiters, or returns a zero token. The attempt must be
-// new. The TTL counts from at, the reading for which the delegation covered it (D2).
-func (s *domainSession) AcquireNow(c *leases.AcquireRequest) (token tokens.Token, at clock.Instant) {
-	if s.validate(*c) != nil {
+// new, because this path does not recognize retries or withdrawals. The TTL counts from at, the
+// clock reading at which the delegation was found to outlast the lease (D2).
+func (s *domainSession) AcquireNow(req *leases.AcquireRequest) (token tokens.Token, at clock.Instant) {
+	if err := s.validate(*req); err != nil {
 		return 0, 0
 	}
 
 	op := table.Op{
-		Kind: table.KindAcquire, Name: c.Name, Session: s.id, Attempt: c.Attempt, TTL: c.TTL,
-		Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: time.Now(), Quota: s.quota(c.Name),
+		Kind:       table.KindAcquire,
+		Name:       req.Name,
+		Session:    s.id,
+		Attempt:    req.Attempt,
+		TTL:        req.TTL,
+		Owner:      req.Owner,
+		Attributes: req.Attributes,
+		AcquiredAt: time.Now(),
+		Quota:      s.quota(req.Name),
 	}
 
 	le := s.lessor
 	le.mu.Lock()
 	defer le.mu.Unlock()
-	if !s.serving() || le.queues[c.Name] != nil {
+
+	if !s.serving() {
+		return 0, 0
+	}
+	if le.queues[req.Name] != nil {
+		return 0, 0 // a new request must not overtake the waiters
+	}
+
+	result, err := s.local.apply(&op)
+	if err != nil {
+		return 0, 0
+	}
+	if result.Outcome != table.Granted {
 		return 0, 0
 	}
 
-	result, err := s.r.apply(&op)
-	if err != nil || result.Outcome != table.Granted {
-		return 0, 0
-	}
-
-	le.recordGrant(result.Lease, false)
-	return result.Lease.Token, s.r.checked
+	const waited = false
+	le.recordGrant(result.Lease, waited)
+	return result.Lease.Token, s.local.checkedAt
 }
 
-// ReleaseNow reports whether it released the lease.
-func (s *domainSession) ReleaseNow(h leases.Ref) bool {
-	op := releaseOp(s.id, h)
+// ReleaseNow releases a lease and reports whether it did. As after any release, the first waiter
+// then gets the name.
+func (s *domainSession) ReleaseNow(ref leases.Ref) bool {
+	op := releaseOp(s.id, ref)
+
 	s.lessor.mu.Lock()
 	defer s.lessor.mu.Unlock()
+
 	if !s.serving() {
 		return false
 	}
-	result, err := s.r.apply(&op)
+
+	result, err := s.local.apply(&op)
 	return err == nil && result.Outcome == table.Freed
 }
 
-// serving must be called with Lessor.mu held.
+// serving reports whether the session is open and its lessor accepts requests. The caller must hold
+// Lessor.mu.
 func (s *domainSession) serving() bool { return s.ctx.Err() == nil && s.lessor.checkServing() == nil }
 
-// Prove returns the proof for a grant from AcquireNow. It signs any ref, so it must never be
-// reachable from the network.
-func (s *domainSession) Prove(h leases.Ref) leases.Proof {
-	return s.lessor.cfg.ProofKey.Signer().Sign(h)
+// Prove returns the proof of a grant from AcquireNow, which leaves it out because most short leases
+// never need one. It signs any ref, so it must never be reachable from the network.
+func (s *domainSession) Prove(ref leases.Ref) leases.Proof {
+	return s.lessor.cfg.ProofKey.Signer().Sign(ref)
 }

@@ -15,8 +15,8 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 )
 
-// Delegation limits what a delegate may do. Its methods are called with the lessor's mutex held, so
-// they must not block or call the lessor.
+// Delegation is this node's lease on a domain, which limits what it may grant there. Its methods are
+// called with the lessor's mutex held, so they must not block or call the lessor.
 type Delegation interface {
 	// Covers returns an error matching leases.ErrUnavailable unless the delegation stays valid for
 	// ttl after now (D2).
@@ -25,24 +25,32 @@ type Delegation interface {
 	Exhausted() error
 }
 
-// Domain is the lessor for the names under one delegation (protocol section 9). It applies each op
-// at once, without a round trip or a change of goroutine.
+// Domain is the lessor for the names in one domain, such as "@jobs/42" in "@jobs" (protocol section
+// 9). This node, the delegate, holds the domain's name as an ordinary replicated lease, the
+// delegation. No other node serves the domain meanwhile, so Domain keeps its table in memory and
+// applies each op at once, without a round trip or a change of goroutine.
+//
+// Two rules make that safe although the table can be lost at any time:
+//   - A lease is granted or renewed only if the delegation outlasts it. The next delegate can
+//     therefore start with an empty table (D2).
+//   - Fencing tokens come from blocks that the delegate has reserved in the cluster's table, so the
+//     next delegate's tokens are higher (D3).
 type Domain struct {
 	*Lessor
-	r *domainReplicator
+	local *domainReplicator // Lessor.replicator, with its concrete type
 }
 
 // domainReplicator keeps a domain's leases in memory only.
 type domainReplicator struct {
 	ownedTable
 	delegation Delegation
-	names      leases.Pattern // all in the domain
+	names      leases.Pattern // matches every name in the domain
 	epoch      uint32         // of the table; constant
-	lowTokens  chan struct{}  // capacity 1
+	lowTokens  chan struct{}  // see Domain.LowTokens; capacity 1
 
 	// Lessor.mu guards the fields below.
-	checked  clock.Instant // the clock reading that allowed the latest op
-	lowWater uint32        // half of the latest block
+	checkedAt clock.Instant // the clock reading of the latest checkCoverage; new TTLs count from it
+	lowWater  uint32        // with this many unused tokens, it is time to reserve another block
 }
 
 var _ replicator = (*domainReplicator)(nil)
@@ -52,92 +60,114 @@ var errAwaitingTokens = &leases.UnavailableError{Reason: "the domain is waiting 
 
 // NewDomain returns a lessor for the delegation ref. inherited are the leases of the delegation
 // that it replaced. Config.Limits.TTL must be covered by the delegation's TTL.
-func NewDomain(c Config, ref leases.Ref, delegation Delegation, inherited []*leases.Lease) *Domain {
-	t := table.NewDomain(c.Rules, ref, inherited)
-	le := &Lessor{cfg: c, domain: ref.Name}
-	retained := cmp.Or(c.Limits.Leases, fsm.RetainedChanges) // a change takes about as much memory as a lease
+func NewDomain(cfg Config, ref leases.Ref, delegation Delegation, inherited []*leases.Lease) *Domain {
+	t := table.NewDomain(cfg.Rules, ref, inherited)
+	le := &Lessor{cfg: cfg, domain: ref.Name}
+
+	// A change that is kept for watchers takes about as much memory as a lease.
+	retained := cmp.Or(cfg.Limits.Leases, fsm.RetainedChanges)
+
 	r := &domainReplicator{
 		ownedTable: ownedTable{lessor: le, fsm: fsm.NewLocal(t, retained)},
-		delegation: delegation, names: leases.Pattern(ref.Name + "/*"),
-		epoch: t.Epoch(), lowTokens: make(chan struct{}, 1),
+		delegation: delegation,
+		names:      leases.Pattern(ref.Name + "/*"),
+		epoch:      t.Epoch(),
+		lowTokens:  make(chan struct{}, 1),
 	}
 	le.replicator = r
-	return &Domain{le, r}
+	return &Domain{Lessor: le, local: r}
 }
 
 // Changes returns the domain's recent history, for watches.
-func (d *Domain) Changes() *fsm.FSM { return d.r.fsm }
+func (d *Domain) Changes() *fsm.FSM { return d.local.fsm }
 
-// AddBlock supplies more tokens (D3).
-func (d *Domain) AddBlock(b table.Block) {
+// AddBlock supplies a block of reserved tokens (D3).
+func (d *Domain) AddBlock(block table.Block) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.r.fsm.AddBlock(b)
-	d.r.lowWater = b.Count / 2
+
+	d.local.fsm.AddBlock(block)
+	d.local.lowWater = block.Count / 2
 }
 
 // NeedsTokens reports whether half of the latest block is used, or it is from before epoch.
 func (d *Domain) NeedsTokens(epoch uint32) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	unused, from := d.r.unused()
-	return unused <= d.r.lowWater || from < epoch
+
+	unused, blockEpoch := d.local.unusedTokens()
+	return unused <= d.local.lowWater || blockEpoch < epoch
 }
 
 // LowTokens returns a channel that is signaled when a grant uses up half of the latest block.
-func (d *Domain) LowTokens() <-chan struct{} { return d.r.lowTokens }
+func (d *Domain) LowTokens() <-chan struct{} { return d.local.lowTokens }
 
-// Freeze permanently stops all changes and renewals, and returns the leases (D5). If onlyEmpty is
-// set and there are any, it does not stop. End the lessor's context afterwards.
+// Freeze permanently stops all changes and renewals, and returns the leases, so that a successor
+// can inherit them (D5). If onlyEmpty is set and there are any, it does not stop. After it has
+// stopped, end the lessor's context.
 func (d *Domain) Freeze(onlyEmpty bool) (held []*leases.Lease, frozen bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if onlyEmpty && d.r.count() > 0 {
+
+	if onlyEmpty && d.local.count() > 0 {
 		return nil, false
 	}
-	d.draining.reason = d.r.stoppedError()
-	return d.r.all(), true
+
+	d.draining.reason = d.local.stoppedError()
+	return d.local.all(), true
 }
 
-// QuotaUse returns the use of the domain's leases by all clients, and by each of quotas that limits
-// it. The result omits the domain's name, because not every reader of a status may see it.
+// QuotaUse returns the use of the domain's leases by all clients, and by each of ruleQuotas that
+// limits it. The result omits the domain's name, because not every reader of a status may see it.
 func (d *Domain) QuotaUse(ruleQuotas []*quotas.Quota) []quotas.Use {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	t := &d.r.deadlines
-	limit := d.r.maxLeases()
+
+	// Flag tells an operator what to change in order to get more leases.
+	limit := d.local.maxLeases()
 	flag := memoryFlag
 	if limit == table.MaxDomainLeases {
 		flag = "the number of domains in use"
 	}
 
-	all := []quotas.Use{{Resource: quotas.DomainLeases, Used: len(t.byName), Limit: limit, Flag: flag}}
-	for _, q := range ruleQuotas {
-		if d.r.limitedBy(q) && q.Match(d.domain) {
-			all = append(all, q.Use(quotas.DomainLeases, t.matching(q), limit))
+	tracked := &d.local.deadlines
+	uses := []quotas.Use{{Resource: quotas.DomainLeases, Used: len(tracked.byName), Limit: limit, Flag: flag}}
+	for _, quota := range ruleQuotas {
+		if d.local.limitedBy(quota) && quota.Match(d.domain) {
+			uses = append(uses, quota.Use(quotas.DomainLeases, tracked.matching(quota), limit))
 		}
 	}
-	return all
+	return uses
 }
 
+// maxLeases returns how many leases the domain may hold.
 func (r *domainReplicator) maxLeases() int {
-	return min(cmp.Or(r.lessor.cfg.Limits.Leases, table.MaxDomainLeases), table.MaxDomainLeases)
+	limit := r.lessor.cfg.Limits.Leases
+	if limit == 0 {
+		return table.MaxDomainLeases
+	}
+	return min(limit, table.MaxDomainLeases)
 }
 
-// limitedBy reports whether q allows only part of the domain's leases. A rule for the whole domain
-// keeps all of them, because its quota of domains already leaves room for others.
-func (r *domainReplicator) limitedBy(q *quotas.Quota) bool { return q.Partial() && !q.Covers(r.names) }
+// limitedBy reports whether quota allows only part of the domain's leases. A policy rule for the
+// whole domain may use all of them, because its quota of domains already leaves room for others.
+func (r *domainReplicator) limitedBy(quota *quotas.Quota) bool {
+	return quota.Partial() && !quota.Covers(r.names)
+}
 
 // checkQuota rejects a new lease beyond op's quota. Unlike checkMemory, it ignores the rule's
 // acquires in flight, because those are for other tables. The caller must hold mu.
 func (r *domainReplicator) checkQuota(op *table.Op) error {
-	if !r.limitedBy(op.Quota) || op.Kind != table.KindAcquire || r.deadlines.byName[op.Name] != nil {
+	if !r.limitedBy(op.Quota) || !r.addsLease(op) {
 		return nil
 	}
-	return op.Quota.Check(quotas.DomainLeases, r.deadlines.matching(op.Quota)+1, r.maxLeases())
+
+	needed := r.deadlines.matching(op.Quota) + 1
+	return op.Quota.Check(quotas.DomainLeases, needed, r.maxLeases())
 }
 
-func (r *domainReplicator) unused() (n, epoch uint32) {
+// unusedTokens returns how many reserved tokens are left, and the epoch of the latest block.
+func (r *domainReplicator) unusedTokens() (n, epoch uint32) {
 	r.fsm.View(func(t *table.Table) { n, epoch = t.Unused() })
 	return n, epoch
 }
@@ -152,46 +182,56 @@ func (r *domainReplicator) stoppedError() error {
 	}
 }
 
-// covers reads the clock under the lock, so after the request arrived (S33).
-func (r *domainReplicator) covers(ttl time.Duration) error {
-	r.checked = r.lessor.cfg.Clock.Now()
-	return r.delegation.Covers(r.checked, ttl)
+// checkCoverage returns an error unless the delegation stays valid for ttl from now. A ttl of 0 asks
+// only whether it is still valid. The caller must hold mu. The clock is thus read after the request
+// arrived, as it must be: after a pause, an earlier reading could hide the delegation's end (S33).
+func (r *domainReplicator) checkCoverage(ttl time.Duration) error {
+	r.checkedAt = r.lessor.cfg.Clock.Now()
+	return r.delegation.Covers(r.checkedAt, ttl)
 }
 
+// propose applies op, and calls callback before it returns.
 func (r *domainReplicator) propose(op table.Op, callback fsm.Callback) error {
 	result, err := r.apply(&op)
-	if err == nil {
-		callback(result, nil)
+	if err != nil {
+		return err
 	}
-	return err
+
+	callback(result, nil)
+	return nil
 }
 
 // apply applies op if the delegation allows it. After an error, nothing has changed. The caller must
 // hold mu.
-func (r *domainReplicator) apply(op *table.Op) (none table.Result, err error) {
+func (r *domainReplicator) apply(op *table.Op) (table.Result, error) {
 	// Ending a lease is always safe, and reading the clock is a large part of an op's cost.
-	ends := op.Kind == table.KindRelease || op.Kind == table.KindExpire
-	if !ends {
-		if err := cmp.Or(r.covers(op.TTL), r.checkMemory(op, nil), r.checkQuota(op)); err != nil {
-			return none, err
+	endsLease := op.Kind == table.KindRelease || op.Kind == table.KindExpire
+	if !endsLease {
+		if err := r.checkAllowed(op); err != nil {
+			return table.Result{}, err
 		}
 	}
 
 	op.Epoch = r.epoch
 	result := r.fsm.ApplyOp(*op)
+
 	switch {
-	case ends && result.Outcome == table.Absent:
-		if err := r.covers(0); err != nil { // a successor may have granted it
-			return none, err
+	case endsLease && result.Outcome == table.Absent:
+		// "Not held" is true only while the delegation lasts. Later, a successor may have granted it.
+		if err := r.checkCoverage(0); err != nil {
+			return table.Result{}, err
 		}
+
 	case result.Outcome == table.TokensExhausted:
 		if err := r.delegation.Exhausted(); err != nil {
-			return none, err
+			return table.Result{}, err
 		}
-		return none, errAwaitingTokens
+		return table.Result{}, errAwaitingTokens
+
 	case result.Outcome == table.ShardFull:
-		return none, &leases.ExhaustedError{
-			Resource: "leases in domain " + r.lessor.domain, Limit: table.MaxDomainLeases,
+		return table.Result{}, &leases.ExhaustedError{
+			Resource: "leases in domain " + r.lessor.domain,
+			Limit:    table.MaxDomainLeases,
 		}
 	}
 
@@ -199,9 +239,25 @@ func (r *domainReplicator) apply(op *table.Op) (none table.Result, err error) {
 	return result, nil
 }
 
+// checkAllowed returns an error unless the delegation covers op and there is room for any lease that
+// it adds. The caller must hold mu.
+func (r *domainReplicator) checkAllowed(op *table.Op) error {
+	if err := r.checkCoverage(op.TTL); err != nil {
+		return err
+	}
+	if err := r.checkMemory(op, nil); err != nil {
+		return err
+	}
+	return r.checkQuota(op)
+}
+
+// granted starts the lease's deadline at the clock reading that allowed it, and asks for more
+// tokens if they run low.
 func (r *domainReplicator) granted(l *leases.Lease, waited bool) {
-	r.track(l, r.checked, waited)
-	if unused, _ := r.unused(); unused == r.lowWater {
+	r.track(l, r.checkedAt, waited)
+
+	unused, _ := r.unusedTokens()
+	if unused == r.lowWater {
 		await.Signal(r.lowTokens)
 	}
 }
@@ -210,32 +266,44 @@ func (r *domainReplicator) granted(l *leases.Lease, waited bool) {
 func (r *domainReplicator) confirmRead(context.Context, string) error {
 	r.lessor.mu.Lock()
 	defer r.lessor.mu.Unlock()
+
 	return r.checkValid()
 }
 
-// checkValid returns nil if the delegate may give a definite response. The caller must hold mu.
+// checkValid returns nil if this node still serves the domain, and may therefore give a definite
+// response such as "not held". The caller must hold mu.
 func (r *domainReplicator) checkValid() error {
 	if err := r.lessor.checkServing(); err != nil {
 		return err
 	}
-	return r.covers(0)
+	return r.checkCoverage(0)
 }
 
+// renew extends each lease that the delegation covers for another TTL. One clock reading serves the
+// whole request.
 func (r *domainReplicator) renew(_ context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	r.lessor.mu.Lock()
 	defer r.lessor.mu.Unlock()
+
 	if err := r.checkValid(); err != nil {
 		return nil, err
 	}
 
 	results := make([]error, len(held))
-	for i, h := range held {
-		if l := r.find(h.Name); l != nil && l.Token == h.Token {
-			results[i] = r.delegation.Covers(r.checked, l.TTL)
-		}
-		if results[i] == nil {
-			results[i] = r.extendOne(session, h, r.checked, r.checked)
-		}
+	for i, ref := range held {
+		results[i] = r.renewOne(session, ref)
 	}
 	return results, nil
+}
+
+// renewOne renews a lease as of checkedAt. The caller must hold mu.
+func (r *domainReplicator) renewOne(session leases.ID, ref leases.Ref) error {
+	// If there is no such lease, extendOne explains why.
+	if l := r.find(ref.Name); l != nil && l.Token == ref.Token {
+		if err := r.delegation.Covers(r.checkedAt, l.TTL); err != nil {
+			return err
+		}
+	}
+
+	return r.extendOne(session, ref, r.checkedAt, r.checkedAt)
 }

@@ -6,19 +6,29 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// drainState tracks shutdown for a handover (protocol section 8). Lessor.mu guards it.
+// drainState tracks a lessor's orderly shutdown for a handover, in which a Raft leader copies its
+// leases to the arbiter and lets all members serve from there (protocol section 8). The copy must be
+// complete: if a grant committed after it was taken, the name could be granted a second time (S9).
+// So the leader first drains its lessor.
+//
+// Domain.Freeze sets only reason, because a domain never has ops in flight. Lessor.mu guards all
+// fields.
 type drainState struct {
 	reason   error         // returned for new requests; nil until draining starts
-	proposed int           // ops in flight
-	done     chan struct{} // closed when draining and no ops are in flight
+	proposed int           // ops in flight, counted whether or not the lessor is draining
+	done     chan struct{} // nil until Drain is called; closed once no ops are in flight
 }
 
-// Drain permanently stops accepting requests, fails all waiters as unavailable, and waits for every
-// proposed op to complete (S9, S39).
+// Drain permanently stops accepting requests, fails all waiters as unavailable so that they are
+// never proposed (S39), and waits for every proposed op to complete. If ctx ends first, it returns
+// the cause.
 func (le *Lessor) Drain(ctx context.Context) error {
 	done := le.startDrain()
-	for le.rejectWaiters() {
+
+	for more := true; more; {
+		more = le.rejectWaiters()
 	}
+
 	select {
 	case <-done:
 		return nil
@@ -27,51 +37,61 @@ func (le *Lessor) Drain(ctx context.Context) error {
 	}
 }
 
-// Draining reports whether Drain has been called.
+// Draining reports whether Drain has been called, or a Domain has been frozen.
 func (le *Lessor) Draining() bool {
 	le.mu.Lock()
 	defer le.mu.Unlock()
+
 	return le.draining.reason != nil
 }
 
+// startDrain makes new requests fail, and returns drainState.done. It may be called repeatedly.
 func (le *Lessor) startDrain() <-chan struct{} {
 	le.mu.Lock()
 	defer le.mu.Unlock()
-	d := &le.draining
-	if d.reason == nil {
-		d.reason = &leases.UnavailableError{Reason: le.cfg.Node + " is handing over authority to the arbiter"}
-		d.done = make(chan struct{})
+
+	drain := &le.draining
+	if drain.reason == nil {
+		drain.reason = &leases.UnavailableError{Reason: le.cfg.Node + " is handing over authority to the arbiter"}
+		drain.done = make(chan struct{})
 		le.signalIfDrained()
 	}
-	return d.done
+	return drain.done
 }
 
-// signalIfDrained must be called with mu held after each op completes.
+// signalIfDrained wakes Drain if no ops are left in flight. It must be called with mu held after
+// each op completes.
 func (le *Lessor) signalIfDrained() {
-	if d := &le.draining; d.proposed == 0 && d.done != nil {
-		select {
-		case <-d.done:
-		default:
-			close(d.done)
-		}
+	drain := &le.draining
+	if drain.proposed != 0 || drain.done == nil {
+		return
+	}
+
+	select {
+	case <-drain.done: // already closed
+	default:
+		close(drain.done)
 	}
 }
 
-// rejectWaiters fails one batch of waiters and reports whether more may remain.
+// rejectWaiters fails up to maxBatch waiters and reports whether more may remain.
 func (le *Lessor) rejectWaiters() bool {
 	le.mu.Lock()
 	defer le.mu.Unlock()
-	n := 0
+
+	rejected := 0
 	for _, q := range le.queues {
 		if q.proposed != nil {
-			q.proposed.Wait = 0 // prevents requeueing
+			q.proposed.stopWaiting()
 		}
+
 		for len(q.waiting) > 0 {
-			c := q.waiting[0]
-			le.cancelWait(c)
-			c.reply(leases.Grant{}, le.draining.reason)
-			n++
-			if n == maxBatch {
+			waiter := q.waiting[0]
+			le.cancelWait(waiter)
+			waiter.fail(le.draining.reason)
+
+			rejected++
+			if rejected == maxBatch {
 				return true
 			}
 		}

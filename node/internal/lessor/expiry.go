@@ -11,85 +11,124 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// idleInterval is how long the expiry loop sleeps when there are no deadlines. A new one wakes it.
+// This file expires the leases of a Raft leader or a delegate. The lease table has no clock, so a
+// lease stays in it until an op removes it. Each lease therefore has a deadline in this node's
+// memory (deadlines.go), which renewals extend. One goroutine sleeps until the earliest deadline,
+// and proposes an expire op for each lease that is overdue.
+
+// idleInterval is how long the expiry loop sleeps when there are no deadlines. An earlier deadline
+// wakes it.
 const idleInterval = time.Minute
 
 // expireLoop proposes the expiry of overdue leases until ctx ends.
 func (r *ownedTable) expireLoop(ctx context.Context) {
 	for ctx.Err() == nil {
 		next := r.expireDue()
-		wake, cancel := context.WithCancel(ctx)
-		stop := clock.AfterFunc(r.lessor.cfg.Clock, next, cancel)
-		select {
-		case <-wake.Done():
-		case <-r.deadlines.wake:
-		}
-		stop.Stop()
-		cancel()
+		r.sleepUntil(ctx, next)
 	}
 }
 
-// expireDue handles one batch of deadlines and returns when to run again. Batching lets renewals
-// take the lock in between.
-func (r *ownedTable) expireDue() (next clock.Instant) {
+// sleepUntil returns at the given time, when a lease gets an earlier deadline, or when ctx ends.
+func (r *ownedTable) sleepUntil(ctx context.Context, next clock.Instant) {
+	ctx, cancel := context.WithCancel(ctx)
+	timer := clock.AfterFunc(r.lessor.cfg.Clock, next, cancel)
+
+	select {
+	case <-ctx.Done():
+	case <-r.deadlines.wake:
+	}
+
+	timer.Stop()
+	cancel()
+}
+
+// expireDue handles one batch of deadlines and returns when to run again.
+func (r *ownedTable) expireDue() clock.Instant {
 	r.lessor.mu.Lock()
 	defer r.lessor.mu.Unlock()
-	defer func() { r.deadlines.wakesAt = next }()
-	now := r.lessor.cfg.Clock.Now()
-	for range maxBatch {
-		if len(r.deadlines.due) == 0 {
-			return now.Add(idleInterval)
-		}
-		switch d := r.deadlines.due[0]; {
-		case now.Before(d.checkAt):
-			return d.checkAt
-		case now.Before(d.deadline):
-			d.checkAt = d.deadline
-			heap.Fix(&r.deadlines.due, 0)
-		default:
-			heap.Pop(&r.deadlines.due)
-			r.proposeExpiry(d)
-		}
-	}
-	return now
+
+	next := r.expireBatch(r.lessor.cfg.Clock.Now())
+	r.deadlines.wakesAt = next
+	return next
 }
 
-// maxBatch limits the leases or requests handled per acquisition of Lessor.mu.
-const maxBatch = 1000
+// expireBatch handles up to maxBatch entries that are due at now, and returns when the next one is.
+// The caller must hold mu.
+func (r *ownedTable) expireBatch(now clock.Instant) clock.Instant {
+	due := &r.deadlines.due
+	for range maxBatch {
+		if due.Len() == 0 {
+			return now.Add(idleInterval)
+		}
 
-// retryDelay is the pause before a failed expiry or queued acquire is proposed again.
-const retryDelay = 100 * time.Millisecond
+		first := (*due)[0]
+		if now.Before(first.checkAt) {
+			return first.checkAt
+		}
 
-func (r *ownedTable) proposeExpiry(d *leaseDeadline) {
+		// Renewals do not reorder the heap, so the lease may have more time by now.
+		if now.Before(first.deadline) {
+			first.checkAt = first.deadline
+			heap.Fix(due, 0)
+			continue
+		}
+
+		heap.Pop(due)
+		r.proposeExpiry(first)
+	}
+
+	return now // more may be due, but renewals get a chance to take the lock first
+}
+
+// proposeExpiry proposes the expiry of a lease that has been taken off the heap. The op names the
+// token, so it cannot end a later lease. The caller must hold mu.
+func (r *ownedTable) proposeExpiry(entry *leaseDeadline) {
 	le := r.lessor
-	le.propose(table.Op{Kind: table.KindExpire, Name: d.Name, Token: d.Token}, func(result table.Result, err error) {
-		switch {
-		case err != nil && r.deadlines.byName[d.Name] == d: // Raft can also reject entries temporarily
-			r.deadlines.schedule(d, le.cfg.Clock.Now().Add(retryDelay))
-		case err == nil && result.Outcome == table.Freed: // otherwise the holder released it first
-			le.cfg.Metrics.lag.Observe(le.cfg.Clock.Now().Sub(d.deadline).Seconds())
+	op := table.Op{Kind: table.KindExpire, Name: entry.Name, Token: entry.Token}
+
+	le.propose(op, func(result table.Result, err error) {
+		if err != nil {
+			// Raft can reject entries temporarily, so try again unless the lease has ended meanwhile.
+			if r.deadlines.byName[entry.Name] == entry {
+				r.deadlines.schedule(entry, le.cfg.Clock.Now().Add(retryDelay))
+			}
+			return
+		}
+
+		// With any other outcome, the lease had already ended, for example by a release.
+		if result.Outcome == table.Freed {
+			lag := le.cfg.Clock.Now().Sub(entry.deadline)
+			le.cfg.Metrics.lag.Observe(lag.Seconds())
 		}
 	})
 }
 
-// track sets the first deadline of a lease that was granted at now (N3).
+// track sets the first deadline of a lease that was granted at now (N3). The caller must hold mu.
 func (r *ownedTable) track(l *leases.Lease, now clock.Instant, waited bool) {
+	// A client may have died while it waited, and should then block the name only briefly. One that is
+	// alive confirms the grant with a renewal, which gives it the full TTL.
 	lifetime := l.TTL
 	if r.lessor.cfg.Rules.On(rules.FirstDeadline) && waited {
 		lifetime = min(lifetime, leases.FirstDeadline)
 	}
+
+	// The holder's clock may run slower than this one, so allow for the drift.
 	r.deadlines.track(l, now.Add(leases.AddDrift(lifetime)), waited)
 }
 
+// unconfirmed reports whether l was granted from the queue and has not been renewed since. The
+// caller must hold mu.
 func (r *ownedTable) unconfirmed(l *leases.Lease) bool {
-	w := r.deadlines.byName[l.Name]
-	return r.lessor.cfg.Rules.On(rules.WaitedRepeats) && w != nil && w.waited
+	entry := r.deadlines.byName[l.Name]
+	return r.lessor.cfg.Rules.On(rules.WaitedRepeats) && entry != nil && entry.waited
 }
 
+// maxRemaining returns how long l can last without a renewal. The caller must hold mu.
 func (r *ownedTable) maxRemaining(l *leases.Lease) time.Duration {
-	w := r.deadlines.byName[l.Name]
-	if w == nil || w.Token != l.Token {
-		return leases.AddDrift(l.TTL) // applied, but not tracked yet
+	entry := r.deadlines.byName[l.Name]
+	if entry == nil || entry.Token != l.Token {
+		return leases.AddDrift(l.TTL) // the grant is applied, but its callback has not run yet
 	}
-	return max(w.deadline.Sub(r.lessor.cfg.Clock.Now()), 0)
+
+	return max(entry.deadline.Sub(r.lessor.cfg.Clock.Now()), 0)
 }

@@ -19,17 +19,25 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 )
 
-// fallbackReplicator stores leases in the arbiter's shards for one fallback epoch. All nodes serve
-// concurrently from cached shards, so an op may lose a race with another node. Stamps determine
-// when leases expire.
+// fallbackReplicator stores leases for one epoch of fallback mode, in which Raft has no authority.
+// The lease table is then split into shards, each of which is a register in the arbiter that any
+// node can change by compare-and-swap. Package fallback does that I/O and caches the shards. This
+// type adapts it to the Lessor.
+//
+// It differs from the other replicators in two ways:
+//   - All nodes serve at once. A cached lease may be out of date, an op may lose a race with another
+//     node, and a lease may end elsewhere. Turns (turns.go) keep the nodes' queues fair.
+//   - There are no deadlines in memory. Each renewal is an op that changes the lease's stamp in its
+//     shard, and package fallback expires a lease whose stamp stays the same for a TTL.
 type fallbackReplicator struct {
-	lessor     *Lessor
-	config     fallback.Config
-	epoch      fallback.EpochConfig // initial value
-	replicator *fallback.Replicator
-	onGrant    func(*leases.Lease)
-	id         string               // identifies this lessor's turns
-	turns      map[uint32]*turnList // by shard; guarded by mu
+	lessor      *Lessor
+	config      fallback.Config
+	epochConfig fallback.EpochConfig // as it was when the lessor was created
+	driver      *fallback.Replicator // reads, writes and caches the shards
+	onGrant     func(*leases.Lease)  // see NewFallback
+	id          string               // random; identifies this lessor's turns
+
+	turns map[uint32]*turnList // by shard; guarded by Lessor.mu
 }
 
 var _ replicator = (*fallbackReplicator)(nil)
@@ -38,55 +46,76 @@ var _ replicator = (*fallbackReplicator)(nil)
 // grace period ends, call the replicator's Serve and then EndGrace. Close the replicator after the
 // lessor stops. onGrant is called for each grant; it must not block or call the lessor.
 func NewFallback(
-	c Config, config fallback.Config, settings fallback.EpochConfig, onGrant func(*leases.Lease),
+	cfg Config, config fallback.Config, epoch fallback.EpochConfig, onGrant func(*leases.Lease),
 ) (*Lessor, *fallback.Replicator) {
-	r := &fallbackReplicator{config: config, epoch: settings, onGrant: onGrant}
-	r.id, r.turns = rand.Text(), map[uint32]*turnList{}
-	r.lessor = &Lessor{cfg: c, replicator: r}
-	if !settings.GraceDone {
-		r.lessor.grace = gracePeriod{epoch: settings.Epoch, until: settings.GraceEnd}
+	r := &fallbackReplicator{
+		config:      config,
+		epochConfig: epoch,
+		onGrant:     onGrant,
+		id:          rand.Text(),
+		turns:       map[uint32]*turnList{},
 	}
+
+	r.lessor = &Lessor{cfg: cfg, replicator: r}
+	if !epoch.GraceDone {
+		r.lessor.grace = gracePeriod{epoch: epoch.Epoch, until: epoch.GraceEnd}
+	}
+
 	config.Changed = r.changed
-	r.replicator = fallback.New(config)
-	return r.lessor, r.replicator
+	r.driver = fallback.New(config)
+	return r.lessor, r.driver
 }
 
+// init has nothing to load, because there are no deadlines in memory.
 func (r *fallbackReplicator) init() {}
 
-func (r *fallbackReplicator) run(context.Context, *sync.WaitGroup) { r.replicator.Serve(r.epoch) }
+// run starts serving. The driver has its own goroutines, which stop when it is closed.
+func (r *fallbackReplicator) run(context.Context, *sync.WaitGroup) { r.driver.Serve(r.epochConfig) }
 
 func (r *fallbackReplicator) stoppedError() error {
+	node := r.lessor.cfg.Node
 	return &leases.UnavailableError{
-		Reason: fmt.Sprintf("%s is no longer serving in fallback mode (epoch %d)", r.lessor.cfg.Node, r.epoch.Epoch),
+		Reason: fmt.Sprintf("%s is no longer serving in fallback mode (epoch %d)", node, r.epochConfig.Epoch),
 	}
 }
 
 func (r *fallbackReplicator) propose(op table.Op, callback fsm.Callback) error {
+	// A client that releases, transfers or withdraws is finished with its lease, whatever the result.
+	// An operator's break ends a lease only if its result says so.
 	if op.Kind != table.KindBreak {
-		r.lessor.grace.recordEnd(op) // the holder is finished, whatever the result
+		r.lessor.grace.recordEnd(op)
 	}
-	return r.replicator.Propose(op, func(result table.Result, err error) {
+
+	return r.driver.Propose(op, func(result table.Result, err error) {
 		r.countStale(err)
+
 		r.lessor.mu.Lock()
 		defer r.lessor.mu.Unlock()
-		if op.Kind == table.KindBreak && err == nil && result.Outcome == table.Freed {
+
+		freedByBreak := err == nil && op.Kind == table.KindBreak && result.Outcome == table.Freed
+		if freedByBreak {
 			r.lessor.grace.recordEnd(op)
 		}
+
 		callback(result, err)
-		if op.Kind == table.KindAcquire && err == nil && result.Outcome == table.Rejected {
+
+		// This follows the callback, which puts a rejected request back in its queue.
+		lostRace := err == nil && op.Kind == table.KindAcquire && result.Outcome == table.Rejected
+		if lostRace {
 			r.overtaken(op.Name)
 		}
 	})
 }
 
-// overtaken requests a turn if name has waiters, after another node granted it. The caller must hold mu.
+// overtaken is called when another node has granted name. It requests a turn if there are waiters
+// here. The caller must hold mu.
 func (r *fallbackReplicator) overtaken(name string) {
 	if r.lessor.queues[name] != nil {
 		r.turnsFor(name).want(name)
 	}
 }
 
-// countStale counts ops that were rejected because the epoch changed.
+// countStale counts an op that was rejected because the epoch changed.
 func (r *fallbackReplicator) countStale(err error) {
 	var superseded *fallback.SupersededError
 	if errors.As(err, &superseded) {
@@ -94,171 +123,219 @@ func (r *fallbackReplicator) countStale(err error) {
 	}
 }
 
-// changed handles changes to cached leases.
+// changed receives the changes that the driver has made to its cached leases, or found in a shard.
 func (r *fallbackReplicator) changed(events []fallback.Event) {
 	r.lessor.mu.Lock()
 	defer r.lessor.mu.Unlock()
-	for _, e := range events {
-		switch e := e.(type) {
+
+	for _, event := range events {
+		switch event := event.(type) {
 		case fallback.Broken:
-			r.lessor.breaking(e.Lease)
+			r.lessor.breaking(event.Lease)
 		case fallback.Gone:
-			r.turnsFor(e.Lease.Name).ended(e.Lease.Name)
-			if e.Next != nil && e.Reason == leases.ReasonUnknown {
-				r.overtaken(e.Lease.Name)
-			}
-			r.withdrawn(e)
+			r.leaseGone(event)
 		}
 	}
 }
 
-// withdrawn must be called with mu held.
-func (r *fallbackReplicator) withdrawn(e fallback.Gone) {
-	if e.Reason == leases.ReasonUnknown || e.Reason == leases.ReasonTransferred {
-		r.lessor.advance(e.Lease.Name) // the node that ended the lease counts it and notifies the holder
+// leaseGone handles the end of a lease. The caller must hold mu.
+func (r *fallbackReplicator) leaseGone(gone fallback.Gone) {
+	name := gone.Lease.Name
+	r.turnsFor(name).ended(name)
+
+	endedElsewhere := gone.Reason == leases.ReasonUnknown
+	if endedElsewhere && gone.Next != nil {
+		r.overtaken(name)
+	}
+
+	// Only the node that ended a lease counts it and notifies the holder. finishTransfer counts a
+	// transfer.
+	if endedElsewhere || gone.Reason == leases.ReasonTransferred {
+		r.lessor.advance(name)
 		return
 	}
-	end := leases.EndRecord{Name: e.Lease.Name, Token: e.Lease.Token, Reason: e.Reason}
-	if e.Next != nil {
-		end.Next = e.Next.Token
+
+	end := leases.EndRecord{Name: name, Token: gone.Lease.Token, Reason: gone.Reason}
+	if gone.Next != nil {
+		end.Next = gone.Next.Token
 	}
-	r.lessor.ended(e.Lease, end)
+	r.lessor.ended(gone.Lease, end)
 }
 
-func (r *fallbackReplicator) find(name string) *leases.Lease { return r.replicator.Find(name) }
+func (r *fallbackReplicator) find(name string) *leases.Lease { return r.driver.Find(name) }
 
 // lookup returns no end record, because shards keep none.
 func (r *fallbackReplicator) lookup(name string) (*leases.Lease, leases.EndRecord) {
 	return r.find(name), leases.EndRecord{}
 }
 
+// confirmRead reads name's shard again.
 func (r *fallbackReplicator) confirmRead(ctx context.Context, name string) error {
-	return r.replicator.Confirm(ctx, name)
+	return r.driver.Confirm(ctx, name)
 }
 
-// list reads all shards. Shards have no history, so the returned position cannot be watched.
+func (r *fallbackReplicator) check(ctx context.Context, ref leases.Ref) (leases.CheckResult, error) {
+	return r.driver.Check(ctx, ref)
+}
+
+// list reads all shards, because names are spread over them by hash. Shards have no history, so the
+// returned position cannot be watched.
 func (r *fallbackReplicator) list(ctx context.Context, prefix, after string, limit int) (page, error) {
-	all, err := r.replicator.ConfirmAll(ctx)
+	sorted, err := r.driver.ConfirmAll(ctx)
 	if errors.Is(err, context.DeadlineExceeded) {
 		return page{}, errs.Advise(err, "run coordd arbiter check on a member's machine")
-	} else if err != nil {
+	}
+	if err != nil {
 		return page{}, err
 	}
 
-	p := page{at: leases.Position{Epoch: r.epoch.Epoch}}
-	first, _ := slices.BinarySearchFunc(all, max(prefix, after), func(l *leases.Lease, name string) int {
+	first, _ := slices.BinarySearchFunc(sorted, max(prefix, after), func(l *leases.Lease, name string) int {
 		return cmp.Compare(l.Name, name)
 	})
 
-	for _, l := range all[first:] {
-		switch {
-		case l.Name == after:
-			continue
-		case !strings.HasPrefix(l.Name, prefix):
-			return p, nil
-		case len(p.leases) == limit:
-			p.more = true
-			return p, nil
+	found := page{at: leases.Position{Epoch: r.epochConfig.Epoch}}
+	for _, l := range sorted[first:] {
+		if l.Name == after {
+			continue // it was on the previous page
 		}
-		p.leases = append(p.leases, l)
+		if !strings.HasPrefix(l.Name, prefix) {
+			break
+		}
+		if len(found.leases) == limit {
+			found.more = true
+			break
+		}
+
+		found.leases = append(found.leases, l)
 	}
-	return p, nil
+	return found, nil
 }
 
-func (r *fallbackReplicator) setHasWaiters(name string, ok bool) {
-	r.replicator.TrackWaiter(name, ok)
-	if l := r.turnsFor(name); !ok && (l.wanted[name] || l.has(l.turns, name)) {
-		l.refresh() // the turn may be over
+// setHasWaiters makes the driver poll name's shard more often, because another node may end the
+// lease.
+func (r *fallbackReplicator) setHasWaiters(name string, hasWaiters bool) {
+	r.driver.TrackWaiter(name, hasWaiters)
+
+	turns := r.turnsFor(name)
+	if !hasWaiters {
+		turns.waitersLeft(name)
 	}
 }
 
+// renew writes each renewal to its shard. A request without leases is a ping, whose error tells the
+// client whether the arbiter is slow from here.
 func (r *fallbackReplicator) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	if len(held) == 0 {
-		return nil, r.replicator.Ping()
+		return nil, r.driver.Ping()
 	}
+
 	ops := make([]table.Op, len(held))
-	for i, h := range held {
-		ops[i] = table.Op{Kind: table.KindRenew, Name: h.Name, Session: session, Token: h.Token}
+	for i, ref := range held {
+		ops[i] = table.Op{Kind: table.KindRenew, Name: ref.Name, Session: session, Token: ref.Token}
 	}
 	return r.extend(ctx, ops), nil
 }
 
+// reclaim writes leases from before the takeover to their shards, with their old tokens.
 func (r *fallbackReplicator) reclaim(
 	ctx context.Context, s *session, epoch uint32, held []leases.ReclaimRequest,
 ) ([]error, error) {
 	ops := make([]table.Op, len(held))
-	for i, c := range held {
+	for i, req := range held {
 		ops[i] = table.Op{
-			Kind: table.KindReclaim, Epoch: epoch, Name: c.Name, Session: s.id, Token: c.Token,
-			TTL: c.TTL, Owner: c.Owner, Attributes: c.Attributes, AcquiredAt: c.AcquiredAt, Quota: s.quota(c.Name),
+			Kind:       table.KindReclaim,
+			Epoch:      epoch,
+			Name:       req.Name,
+			Session:    s.id,
+			Token:      req.Token,
+			TTL:        req.TTL,
+			Owner:      req.Owner,
+			Attributes: req.Attributes,
+			AcquiredAt: req.AcquiredAt,
+			Quota:      s.quota(req.Name),
 		}
 	}
 	return r.extend(ctx, ops), nil
 }
 
-// partialResponseDelay is how long successful renewals wait for the rest of their request. A client that
-// does not send one request per shard would otherwise time out on a slow shard, and repeat them all.
+// partialResponseDelay is how long successful renewals wait for the rest of their request, counted
+// from its start. A client that does not send one request per shard would otherwise time out on a
+// slow shard, and repeat them all.
 const partialResponseDelay = 1500 * time.Millisecond
 
-// extend performs renewals or reclaims, and returns one error for each. Those still pending when ctx ends
-// have an unknown outcome.
+// extend performs renewals or reclaims, and returns one error for each. Those that are still pending
+// when ctx ends, or when it sends a partial response, have an unknown outcome.
 func (r *fallbackReplicator) extend(ctx context.Context, ops []table.Op) []error {
-	type indexedError struct {
-		i   int
-		err error
+	type response struct {
+		index int // in ops
+		err   error
 	}
 
 	began := r.config.Clock.Now()
-	results := make(chan indexedError, len(ops))
-	r.replicator.Extend(ctx, ops, func(i int, result table.Result, err error) {
+	responses := make(chan response, len(ops))
+	r.driver.Extend(ctx, ops, func(i int, result table.Result, err error) {
 		r.countStale(err)
-		results <- indexedError{i, renewalError(leases.Ref{Name: ops[i].Name, Token: ops[i].Token}, result, err)}
+
+		ref := leases.Ref{Name: ops[i].Name, Token: ops[i].Token}
+		responses <- response{index: i, err: renewalError(ref, result, err)}
 	})
 
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	oneShard := !slices.ContainsFunc(ops, func(op table.Op) bool {
-		return r.config.Shards.Of(op.Name) != r.config.Shards.Of(ops[0].Name)
-	})
+	// A partial response ends only this wait. The driver continues with the remaining ops.
+	waitCtx, stopWaiting := context.WithCancelCause(ctx)
+	defer stopWaiting(nil)
 
-	var partial *time.Timer
-	errs := make([]error, len(ops))
+	severalShards := r.spansShards(ops)
+	var partialTimer *time.Timer // started by the first success
+
+	results := make([]error, len(ops))
 	completed := make([]bool, len(ops))
 	for range ops {
 		select {
-		case a := <-results:
-			errs[a.i], completed[a.i] = a.err, true
-			if a.err == nil && partial == nil && !oneShard {
-				partial = time.AfterFunc(partialResponseDelay-r.config.Clock.Now().Sub(began), func() {
-					cancel(context.DeadlineExceeded)
-				})
-				defer partial.Stop()
+		case resp := <-responses:
+			results[resp.index] = resp.err
+			completed[resp.index] = true
+
+			if resp.err == nil && severalShards && partialTimer == nil {
+				remaining := partialResponseDelay - r.config.Clock.Now().Sub(began)
+				partialTimer = time.AfterFunc(remaining, func() { stopWaiting(context.DeadlineExceeded) })
+				defer partialTimer.Stop()
 			}
-		case <-ctx.Done():
-			for i := range errs {
+
+		case <-waitCtx.Done():
+			for i := range results {
 				if !completed[i] {
-					errs[i] = await.Unknown(ctx)
+					results[i] = await.Unknown(waitCtx)
 				}
 			}
-			return errs
+			return results
 		}
 	}
-	return errs
+	return results
 }
 
-// renewalError converts the result of a renew or reclaim op to an error.
-func renewalError(h leases.Ref, result table.Result, err error) error {
-	switch {
-	case err != nil:
+// spansShards reports whether ops belong to more than one shard.
+func (r *fallbackReplicator) spansShards(ops []table.Op) bool {
+	return slices.ContainsFunc(ops, func(op table.Op) bool {
+		return r.config.Shards.Of(op.Name) != r.config.Shards.Of(ops[0].Name)
+	})
+}
+
+// renewalError converts the result of a renew or reclaim op to an error, which is nil for a success.
+func renewalError(ref leases.Ref, result table.Result, err error) error {
+	if err != nil {
 		return err
-	case result.Outcome == table.Renewed || result.Outcome == table.Reclaimed:
-		return nil
-	case result.Outcome == table.Rejected: // held under a higher token
-		return notHeld(h, leases.EndRecord{Next: result.Lease.Token})
-	case result.Outcome == table.Absent || result.Outcome == table.Closed:
-		return notHeld(h, result.End)
 	}
-	return &leases.UnavailableError{Reason: "unexpected shard outcome: " + result.Outcome.String()}
+
+	switch result.Outcome {
+	case table.Renewed, table.Reclaimed:
+		return nil
+	case table.Rejected: // another lease holds the name
+		return notHeld(ref, leases.EndRecord{Next: result.Lease.Token})
+	case table.Absent, table.Closed:
+		return notHeld(ref, result.End)
+	default:
+		return &leases.UnavailableError{Reason: "unexpected shard outcome: " + result.Outcome.String()}
+	}
 }
 
 // granted sets no deadline, because the shard stores the grant's stamp.
@@ -270,21 +347,18 @@ func (r *fallbackReplicator) granted(l *leases.Lease, _ bool) {
 // unconfirmed is always false, because a lease in a shard lasts at least its TTL.
 func (r *fallbackReplicator) unconfirmed(*leases.Lease) bool { return false }
 
+// maxRemaining returns the whole TTL, because another node may have just renewed the lease.
 func (r *fallbackReplicator) maxRemaining(l *leases.Lease) time.Duration {
 	return leases.AddDrift(l.TTL)
 }
 
-// LongestTTL returns 0, because fallback mode never lowers the TTL ceiling (W5).
+// longestTTL returns 0. It serves only to lower the TTL ceiling, which fallback mode never does (W5).
 func (r *fallbackReplicator) longestTTL() time.Duration { return 0 }
 
-func (r *fallbackReplicator) all() []*leases.Lease { return r.replicator.FindPrefix("") }
+func (r *fallbackReplicator) all() []*leases.Lease { return r.driver.FindPrefix("") }
 
-func (r *fallbackReplicator) count() int { return r.replicator.Len() }
+func (r *fallbackReplicator) count() int { return r.driver.Len() }
 
 func (r *fallbackReplicator) shards() (leases.Shards, []uint32) {
-	return r.config.Shards, r.replicator.Fill()
-}
-
-func (r *fallbackReplicator) check(ctx context.Context, h leases.Ref) (leases.CheckResult, error) {
-	return r.replicator.Check(ctx, h)
+	return r.config.Shards, r.driver.Fill()
 }

@@ -7,37 +7,50 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// gracePeriod is the time after a takeover in which holders reclaim their leases and no new leases
-// are granted. Lessor.mu guards it.
+// gracePeriod is the time after a takeover, the unplanned switch from Raft to the arbiter, in which
+// no new leases are granted. The arbiter does not know the leader's leases at first, so a name that
+// looks free may still have a holder. Such leases arrive when their holders reclaim them, or when a
+// node copies them from the surviving Raft logs, which is called an install (protocol section 5).
+//
+// The zero value means that there is no grace period. Lessor.mu guards it.
 type gracePeriod struct {
-	epoch uint32        // of the takeover; 0 outside a grace period
-	until clock.Instant // latest end, for error messages
+	epoch uint32        // that the takeover started
+	until clock.Instant // its latest end, only for error messages; EndGrace ends it
 	ends  []table.Op    // see recordEnd
 }
 
 // maxGraceEnds limits gracePeriod.ends. A lease whose end is not recorded expires instead.
 const maxGraceEnds = 16384
 
-// recordEnd remembers an op that ends a lease during the grace period. A later install can restore
-// that lease, so EndGrace proposes the op again.
+// active reports whether a grace period is in progress.
+func (g *gracePeriod) active() bool { return g.epoch != 0 }
+
+// recordEnd remembers an op that ends a lease during the grace period, and ignores other ops. A
+// later install can restore that lease, so EndGrace proposes the op again.
 func (g *gracePeriod) recordEnd(op table.Op) {
-	if g.epoch == 0 || len(g.ends) == maxGraceEnds {
+	if !g.active() || len(g.ends) == maxGraceEnds {
 		return
 	}
+
 	switch op.Kind {
 	case table.KindRelease, table.KindTransfer:
-		g.ends = append(g.ends, releaseOp(op.Session, leases.Ref{Name: op.Name, Token: op.Token}))
+		// A transfer cannot grant during a grace period, so only its release is repeated (W8).
+		ref := leases.Ref{Name: op.Name, Token: op.Token}
+		g.ends = append(g.ends, releaseOp(op.Session, ref))
 	case table.KindWithdraw, table.KindBreak:
 		g.ends = append(g.ends, op)
 	}
 }
 
-// graceError returns a *leases.GraceError during a grace period. The caller must hold mu.
+// graceError returns a *leases.GraceError during a grace period, and otherwise nil. The caller must
+// hold mu.
 func (le *Lessor) graceError() error {
-	if le.grace.epoch == 0 {
+	if !le.grace.active() {
 		return nil
 	}
-	return &leases.GraceError{Epoch: le.grace.epoch, Remaining: max(le.grace.until.Sub(le.cfg.Clock.Now()), 0)}
+
+	remaining := max(le.grace.until.Sub(le.cfg.Clock.Now()), 0)
+	return &leases.GraceError{Epoch: le.grace.epoch, Remaining: remaining}
 }
 
 // EndGrace resumes granting leases. Call it after the fallback replicator has left the grace
@@ -45,21 +58,27 @@ func (le *Lessor) graceError() error {
 func (le *Lessor) EndGrace() {
 	le.mu.Lock()
 	defer le.mu.Unlock()
+
 	ends := le.grace.ends
 	le.grace = gracePeriod{}
+
+	// Nobody waits for these results. If an op fails, its lease lasts until it expires.
 	for _, op := range ends {
 		le.propose(op, func(table.Result, error) {})
 	}
+
 	for name := range le.queues {
 		le.advance(name)
 	}
 }
 
-// checkGraceEnded fails during a grace period, when a name that looks free may still be reclaimed.
-// Reads that start after it returns nil are reliable, because an epoch has only one grace period.
+// checkGraceEnded fails as unavailable during a grace period, when a name that looks free may still
+// be reclaimed. Reads that start after it returns nil are reliable, because an epoch has only one
+// grace period.
 func (le *Lessor) checkGraceEnded() error {
 	le.mu.Lock()
 	defer le.mu.Unlock()
+
 	if err := le.graceError(); err != nil {
 		return errs.Errorf(leases.ErrUnavailable, "%v", err)
 	}

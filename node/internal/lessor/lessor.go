@@ -1,18 +1,23 @@
 // Package lessor serves lease requests on one node.
 //
-// An acquire arrives on a session (session.go) and enters the FIFO queue for its name (queue.go).
-// When it is first and the name is free, it is proposed to a replicator, which stores it in the Raft
-// log (raft.go), in the arbiter (fallback.go) or only in memory (domain.go). The end of a lease
-// advances its queue.
+// The lease table (package table) only records who holds which name. A lessor adds everything that
+// involves clients or time: sessions, queues of waiters, renewals and expiry. It changes the table
+// by proposing commands, called ops.
+//
+// An acquire arrives on a session (session.go, acquire.go) and enters the FIFO queue for its name
+// (queue.go). When it is first and the name is free, it is proposed (grant.go) to a replicator,
+// which stores it in the Raft log (raft.go), in the arbiter (fallback.go) or only in memory
+// (domain.go). The end of a lease advances its queue.
 //
 // A leader and a delegate keep deadlines only in memory (owned.go). Quorum checks keep a deposed
 // leader from responding (quorum.go).
+//
+// Labels such as W1 and S40 refer to docs/design/protocol.md and protocol-rationale.md. Unless a
+// type has its own mutex, "mu" in a comment means Lessor.mu.
 package lessor
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"log/slog"
 	"sync"
 	"time"
@@ -26,37 +31,52 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 )
 
-// Lessor serves lease requests during one Raft term, authority window, fallback epoch or
-// delegation. Call Init and then Run before any other method. It is safe for concurrent use.
+// Lessor serves lease requests for as long as this node has one particular right to do so: a Raft
+// term, an authority window within a term, a fallback epoch or a delegation. A stopped lessor never
+// resumes. The node creates a new one, and clients queue again.
+//
+// The simple design would lock the table, apply an op and respond. But an op must be replicated
+// first, which takes a round trip, and a request may wait for its name indefinitely. So no request
+// holds the lock while it waits. The lessor records it, proposes its op when its turn comes, and
+// responds from the op's callback.
+//
+// Whenever mu is free:
+//   - A name has at most one acquire or transfer from its queue in flight, that is, proposed and
+//     without a result.
+//   - queues has no entry without a waiting or in-flight request.
+//   - waiters, inflight and ttls count exactly the requests that wait or are in flight.
+//
+// Call Init and then Run before any other method. It is safe for concurrent use.
 type Lessor struct {
+	// These fields are constant after Init.
 	cfg        Config
-	authority  Authority // nil without an arbiter and in fallback mode
+	authority  Authority // nil unless it serves a Raft leader that has an arbiter
 	replicator replicator
-	domain     string          // empty unless it serves a delegation
+	domain     string          // such as "@jobs"; empty if it serves the cluster's own table
 	ctx        context.Context // ends when the lessor stops
-	counts     *leaseCounts
+	counts     *leaseCounts    // this lessor's stripe of the metrics
 
-	mu        sync.Mutex // guards the fields below and the replicator's state
-	queues    map[string]*waitQueue
-	positions positionUpdates
-	lastSeq   uint64    // sequence number of the latest acquire
-	waiters   int       // across all queues
-	inflight  int       // proposed acquires without a result
-	ttls      ttlCounts // of queued and in-flight acquires
-	sessions  map[leases.ID]map[*session]struct{}
-	withdrawn withdrawals
-	grace     gracePeriod
+	mu        sync.Mutex                          // guards the fields below and the replicator's state
+	queues    map[string]*waitQueue               // by lease name
+	positions positionUpdates                     // queues whose waiters have moved
+	lastSeq   uint64                              // sequence number of the latest acquire
+	waiters   int                                 // queued acquires, across all queues
+	inflight  int                                 // proposed grants without a result
+	ttls      ttlCounts                           // of queued and in-flight acquires
+	sessions  map[leases.ID]map[*session]struct{} // the open connections of each session ID
+	withdrawn withdrawals                         // attempts that must no longer be granted
+	grace     gracePeriod                         // only in fallback mode
 	draining  drainState
-	signer    *proof.Signer
+	signer    *proof.Signer // signs grants; not safe for concurrent use
 }
 
 // Config holds the settings common to all lessors.
 type Config struct {
-	Node    string // for error messages
+	Node    string // this node's name, for error messages
 	Term    uint64 // 0 unless it serves a Raft term
 	Clock   clock.Clock
 	Limits  Limits
-	Rules   rules.Set
+	Rules   rules.Set // lets tests turn off a safety rule
 	Metrics *Metrics
 	Log     *slog.Logger
 
@@ -65,22 +85,34 @@ type Config struct {
 
 // Limits caps the number of leases, and of in-flight and queued acquires.
 type Limits struct {
-	Inflight, Waiters, WaitersPerName int
-	TTL                               time.Duration // longest TTL of a new lease; 0 means no limit
-	Leases                            int           // in a table without shards; 0 means no limit
+	Inflight       int           // grants in flight, beyond which an acquire of a free name fails
+	Waiters        int           // queued acquires, across all names
+	WaitersPerName int           // queued acquires for one name
+	TTL            time.Duration // longest TTL of a new lease; 0 means no limit
+	Leases         int           // in a table without shards; 0 means no limit
 }
+
+// maxBatch limits how many leases or requests a bulk operation handles each time it locks mu, so
+// that renewals do not wait long for the lock.
+const maxBatch = 1000
+
+// retryDelay is the pause before a failed expiry or queued acquire is proposed again.
+const retryDelay = 100 * time.Millisecond
 
 // Init loads the current leases. The lessor stops when ctx ends.
 func (le *Lessor) Init(ctx context.Context) {
 	le.mu.Lock()
 	defer le.mu.Unlock()
-	le.ctx, le.counts = ctx, le.cfg.Metrics.nextStripe()
+
+	le.ctx = ctx
+	le.counts = le.cfg.Metrics.nextStripe()
 	le.queues = map[string]*waitQueue{}
 	le.ttls = ttlCounts{}
 	le.signer = le.cfg.ProofKey.Signer()
 	le.sessions = map[leases.ID]map[*session]struct{}{}
 	le.withdrawn = newWithdrawals()
 	le.positions = newPositionUpdates()
+
 	le.replicator.init()
 }
 
@@ -93,24 +125,39 @@ func (le *Lessor) Run(ctx context.Context, running *sync.WaitGroup) {
 // Term returns Config.Term.
 func (le *Lessor) Term() uint64 { return le.cfg.Term }
 
+// servesDomain reports whether this is a delegate's lessor. See Domain.
+func (le *Lessor) servesDomain() bool { return le.domain != "" }
+
+// stopped reports whether the context passed to Init has ended.
+func (le *Lessor) stopped() bool { return le.ctx.Err() != nil }
+
+func (le *Lessor) stoppedError() error { return le.replicator.stoppedError() }
+
 // checkServing returns an error if the lessor is stopped or draining. The caller must hold mu.
 func (le *Lessor) checkServing() error {
-	if le.ctx.Err() != nil {
+	if le.stopped() {
 		return le.stoppedError()
 	}
 	return le.draining.reason
 }
 
-func (le *Lessor) stoppedError() error { return le.replicator.stoppedError() }
+// find returns the locally known lease for a name, or nil. That may be out of date, so a definite
+// response also needs replicator.confirmRead.
+func (le *Lessor) find(name string) *leases.Lease { return le.replicator.find(name) }
 
-// propose submits op. The caller must hold mu, and callback runs with mu held.
+// propose submits op, and calls callback once with its result or an error, possibly before it
+// returns. The caller must hold mu, and callback runs with mu held.
 func (le *Lessor) propose(op table.Op, callback fsm.Callback) {
-	err := le.checkServing()
-	switch {
-	case err != nil:
-	case le.domain != "": // applied at once, so nothing is left to drain or resubmit
+	if err := le.checkServing(); err != nil {
+		callback(table.Result{}, err)
+		return
+	}
+
+	var err error
+	if le.servesDomain() {
+		// A domain applies the op at once, so nothing is left to drain or resubmit.
 		err = le.replicator.propose(op, callback)
-	default:
+	} else {
 		err = le.replicate(op, callback)
 	}
 	if err != nil {
@@ -118,72 +165,87 @@ func (le *Lessor) propose(op table.Op, callback fsm.Callback) {
 	}
 }
 
-// replicate submits op, and resubmits it if the epoch changes first. The caller must hold mu.
+// replicate submits op and counts it, so that Drain can wait for it. An op applies only in the epoch
+// in which it was proposed, so replicate resubmits it if the epoch is raised first (N6). If it
+// returns an error, callback is not called. The caller must hold mu.
 func (le *Lessor) replicate(op table.Op, callback fsm.Callback) error {
-	err := le.replicator.propose(op, func(r table.Result, err error) {
+	err := le.replicator.propose(op, func(result table.Result, err error) {
 		le.draining.proposed--
-		if err == nil && r.Outcome == table.StaleEpoch {
+
+		if err == nil && result.Outcome == table.StaleEpoch {
 			le.cfg.Metrics.stale.Inc()
 			le.repropose(op, callback)
 		} else {
-			callback(r, err)
+			callback(result, err)
 		}
+
 		le.signalIfDrained()
 	})
-	if err == nil {
-		le.draining.proposed++
+	if err != nil {
+		return err
 	}
-	return err
+
+	le.draining.proposed++
+	return nil
 }
 
-// repropose resubmits an op from an earlier epoch. The caller must hold mu.
+// repropose resubmits an op from an earlier epoch. It must not grant a lease to an attempt that was
+// withdrawn meanwhile: the withdrawal may already have been applied in the new epoch, and nothing
+// would then release the lease. The caller must hold mu.
 func (le *Lessor) repropose(op table.Op, callback fsm.Callback) {
-	switch {
-	case op.Kind == table.KindAcquire && le.withdrawn.has(attemptKey{op.Session, op.Attempt}, le.cfg.Clock):
-		// The withdrawal may already have been applied in the new epoch.
-		callback(table.Result{}, &leases.NotHeldError{Name: op.Name, Reason: leases.ReasonWithdrawn})
-		return
-	case op.Kind == table.KindTransfer && le.withdrawn.has(attemptKey{op.Successor, op.Attempt}, le.cfg.Clock):
-		op.Kind = table.KindRelease // likewise for the successor
+	switch op.Kind {
+	case table.KindAcquire:
+		if le.withdrawn.has(attemptKey{op.Session, op.Attempt}, le.cfg.Clock) {
+			callback(table.Result{}, attemptWithdrawn(op.Name))
+			return
+		}
+	case table.KindTransfer:
+		if le.withdrawn.has(attemptKey{op.Successor, op.Attempt}, le.cfg.Clock) {
+			op.Kind = table.KindRelease
+		}
 	}
+
 	le.propose(op, callback)
 }
 
+// proposeAndWait submits op and waits for its result. If ctx ends first, the outcome is unknown.
+// The caller must not hold mu.
 func (le *Lessor) proposeAndWait(ctx context.Context, op table.Op) (table.Result, error) {
 	callback, wait := await.Result()
+
 	le.mu.Lock()
 	le.propose(op, callback)
 	le.mu.Unlock()
+
 	return wait(ctx)
 }
 
-// recordGrant starts the deadline of a new lease and counts it. The caller must hold mu.
-func (le *Lessor) recordGrant(l *leases.Lease, waited bool) {
-	le.replicator.granted(l, waited)
-	le.counts.grants.Add(1)
-}
+// ended counts the end of a lease and offers its name to the first waiter. It notifies the holder
+// if the lease expired or was broken, because the holder did not ask for that. The caller must hold
+// mu.
+func (le *Lessor) ended(l *leases.Lease, end leases.EndRecord) {
+	le.counts.ended[end.Reason].Add(1)
 
-// ended notifies the holder of an expired or broken lease and advances the queue. The caller must
-// hold mu.
-func (le *Lessor) ended(l *leases.Lease, e leases.EndRecord) {
-	le.counts.ended[e.Reason].Add(1)
-	if e.Reason == leases.ReasonExpired || e.Reason == leases.ReasonBroken {
-		le.notifyHolder(l, leases.Ended{Ref: l.Ref(), Err: e.Err()})
+	if end.Reason == leases.ReasonExpired || end.Reason == leases.ReasonBroken {
+		le.notifyHolder(l, leases.Ended{Ref: l.Ref(), Err: end.Err()})
+
 		if leases.IsDomain(l.Name) {
 			le.cfg.Log.Warn("domain ended without a handover and is free again", "domain", l.Name,
-				"delegate", l.Owner.Label, "reason", e.Reason)
+				"delegate", l.Owner.Label, "reason", end.Reason)
 		}
 	}
+
 	le.advance(l.Name)
 }
 
-// breaking notifies the holder that its lease was broken. The caller must hold mu.
+// breaking notifies the holder that an operator broke its lease, which is still held but cannot be
+// renewed. The caller must hold mu.
 func (le *Lessor) breaking(l *leases.Lease) { le.notifyHolder(l, leases.Breaking{Ref: l.Ref()}) }
 
 // notifyHolder sends an event on each of the holder's connections. The caller must hold mu.
-func (le *Lessor) notifyHolder(l *leases.Lease, e leases.Event) {
+func (le *Lessor) notifyHolder(l *leases.Lease, event leases.Event) {
 	for s := range le.sessions[l.Session] {
-		s.notify(e)
+		s.notify(event)
 	}
 }
 
@@ -196,99 +258,21 @@ func (le *Lessor) checkDomain(name string) error {
 	return nil
 }
 
-// validateRef returns a *leases.InvalidError unless h is valid for this lessor.
-func (le *Lessor) validateRef(h leases.Ref) error {
-	if err := h.Validate(); err != nil {
+// validateRef returns a *leases.InvalidError unless ref is valid for this lessor.
+func (le *Lessor) validateRef(ref leases.Ref) error {
+	if err := ref.Validate(); err != nil {
 		return err
 	}
-	return le.checkDomain(h.Name)
+	return le.checkDomain(ref.Name)
 }
 
-func (le *Lessor) find(name string) *leases.Lease { return le.replicator.find(name) }
-
-func (le *Lessor) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
-	for _, h := range held {
-		if err := le.validateRef(h); err != nil {
-			return nil, err
-		}
-	}
-	return le.replicator.renew(ctx, session, held)
+// heldBy reports whether l, which may be nil, has ref's token and belongs to session.
+func heldBy(l *leases.Lease, session leases.ID, ref leases.Ref) bool {
+	return l != nil && l.Token == ref.Token && l.Session == session
 }
 
-// reclaim passes on only the requests with a valid proof, because the replicator may have no record
-// to check them against (S80).
-func (le *Lessor) reclaim(
-	ctx context.Context, s *session, epoch uint32, held []leases.ReclaimRequest,
-) ([]error, error) {
-	results := make([]error, len(held))
-	var proven []leases.ReclaimRequest
-	for i, c := range held {
-		if err := cmp.Or(c.Validate(), le.checkDomain(c.Name)); err != nil {
-			return nil, err
-		}
-		if le.cfg.Rules.On(rules.ReclaimProof) {
-			results[i] = le.cfg.ProofKey.Verify(c.Ref, c.Proof)
-		}
-		if results[i] == nil {
-			proven = append(proven, c)
-		}
-	}
-	if len(proven) == 0 {
-		return results, nil
-	}
-
-	reclaimed, err := le.replicator.reclaim(ctx, s, epoch, proven)
-	if err != nil {
-		return nil, err
-	}
-
-	for i := range results {
-		if results[i] == nil {
-			results[i], reclaimed = reclaimed[0], reclaimed[1:]
-		}
-	}
-	return results, nil
-}
-
-func (le *Lessor) release(ctx context.Context, session leases.ID, h leases.Ref) error {
-	if err := le.validateRef(h); err != nil {
-		return err
-	}
-	r, err := le.proposeAndWait(ctx, releaseOp(session, h))
-	return releaseError(h, r, err)
-}
-
-func releaseOp(session leases.ID, h leases.Ref) table.Op {
-	return table.Op{Kind: table.KindRelease, Name: h.Name, Session: session, Token: h.Token}
-}
-
-// releaseError converts the result of a release to an error. During a grace period, releasing an
-// unknown lease succeeds, because its holder will not reclaim it.
-func releaseError(h leases.Ref, r table.Result, err error) error {
-	switch {
-	case errors.Is(err, leases.ErrGrace):
-		return nil
-	case err == nil && r.Outcome != table.Freed:
-		return notHeld(h, r.End)
-	}
-	return err
-}
-
-// startRelease is a non-blocking release. If it returns nil, r gets a response no later than the
-// end of its session.
-func (le *Lessor) startRelease(r *request, h leases.Ref) error {
-	le.mu.Lock()
-	defer le.mu.Unlock()
-	if err := le.admit(r, nil); err != nil {
-		return err
-	}
-	le.propose(releaseOp(r.session.id, h), func(result table.Result, err error) {
-		r.reply(leases.Grant{}, releaseError(h, result, err))
-	})
-	le.advanceEarly(r.session.id, h)
-	return nil
-}
-
-func notHeld(h leases.Ref, e leases.EndRecord) error {
-	return &leases.NotHeldError{Name: h.Name, Token: h.Token, Reason: e.Reason, Next: e.Next}
+// notHeld returns the error for a request about a lease that is not held. end says how it ended, as
+// far as that is known.
+func notHeld(ref leases.Ref, end leases.EndRecord) error {
+	return &leases.NotHeldError{Name: ref.Name, Token: ref.Token, Reason: end.Reason, Next: end.Next}
 }

@@ -13,126 +13,171 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// ownedTable is a table that only this node changes, with deadlines that exist only in its memory.
-// It is the part of a replicator that a Raft leader and a delegate have in common.
+// ownedTable is a lease table that only this node changes. That is true for a Raft leader and for the
+// delegate of a domain, but not in fallback mode. raftReplicator and domainReplicator embed it, and
+// it implements the methods of replicator that they have in common.
+//
+// Because there is one owner, a renewal need not be stored in the table. It only moves a deadline in
+// the owner's memory (renew.go), and the owner proposes an op when one passes (expiry.go). The price
+// is that a new owner does not know the deadlines, and must assume the latest possible ones.
+//
+// Every lease in the table has an entry in deadlines, except between the time that its op is applied
+// and the time that the op's callback runs.
 type ownedTable struct {
 	lessor    *Lessor
-	fsm       *fsm.FSM        // its lock is acquired after Lessor.mu
+	fsm       *fsm.FSM        // holds the table; its lock is acquired after Lessor.mu
 	deadlines deadlineTracker // guarded by Lessor.mu
 }
 
 // init gives every lease in the table a full TTL, because the previous leader or delegate may have
-// just renewed it (N3, D5). With an arbiter a leader's deadline can be later still (W4).
+// just renewed it (N3, D5).
 func (r *ownedTable) init() {
-	began := r.lessor.cfg.Clock.Now() // τ in the protocol
+	le := r.lessor
+	began := le.cfg.Clock.Now() // τ in the protocol
+
 	r.deadlines.reset()
 	for _, l := range r.all() {
 		deadline := began.Add(leases.AddDrift(l.TTL))
-		if r.lessor.authority != nil {
-			deadline = max(deadline, r.lessor.authority.InitialDeadline(l.TTL))
+
+		// With an arbiter, the previous leader may go on renewing until its window closes (W4).
+		if le.authority != nil {
+			deadline = max(deadline, le.authority.InitialDeadline(l.TTL))
 		}
-		if !r.lessor.cfg.Rules.On(rules.NewTermDeadlines) {
+		if !le.cfg.Rules.On(rules.NewTermDeadlines) {
 			deadline = began
 		}
-		r.deadlines.track(l, deadline, false)
+
+		const waited = false
+		r.deadlines.track(l, deadline, waited)
 	}
 }
 
-func (r *ownedTable) all() (held []*leases.Lease) {
-	r.fsm.View(func(table *table.Table) { held = slices.Collect(table.All()) })
-	return held
-}
-
-// applied updates the deadlines and notifies the holder after an op. The caller must hold mu.
+// applied tells the lessor about a lease that an op has ended or broken. The proposer of a grant
+// handles that itself. The caller must hold mu.
 func (r *ownedTable) applied(kind table.Kind, result *table.Result) {
-	switch {
-	case result.Outcome == table.Freed:
+	switch result.Outcome {
+	case table.Freed:
 		r.deadlines.forget(result.Lease.Ref())
 		r.lessor.ended(result.Lease, result.End)
-	case result.Outcome == table.Broken, kind == table.KindBreak && result.Outcome == table.Repeated:
+
+	case table.Broken:
 		r.lessor.breaking(result.Lease)
+
+	case table.Repeated:
+		if kind == table.KindBreak { // the holder may have missed the first notification
+			r.lessor.breaking(result.Lease)
+		}
 	}
 }
 
-// memoryFlag names what sets Limits.Leases.
+// memoryFlag tells an operator what sets Limits.Leases.
 const memoryFlag = "the members' memory limit"
 
-// checkMemory rejects a new lease beyond Limits.Leases, or quota's part of it. The caller must hold mu.
+// addsLease reports whether op is an acquire of a name that has no lease. The caller must hold mu.
+func (r *ownedTable) addsLease(op *table.Op) bool {
+	return op.Kind == table.KindAcquire && r.deadlines.byName[op.Name] == nil
+}
+
+// checkMemory rejects a new lease beyond Limits.Leases, or beyond quota's part of it. Grants in
+// flight count as leases. quota may be nil. The caller must hold mu.
 func (r *ownedTable) checkMemory(op *table.Op, quota *quotas.Quota) error {
-	t := &r.deadlines
 	limit := r.lessor.cfg.Limits.Leases
-	switch {
-	case limit == 0 || op.Kind != table.KindAcquire || t.byName[op.Name] != nil:
-		return nil
-	case len(t.byName)+max(r.lessor.inflight, 1) > limit: // inflight includes op, unless it is direct
-		resource := "leases in " + cmp.Or(r.lessor.domain, "the cluster")
-		return &leases.ExhaustedError{Resource: resource, Limit: uint64(limit), Flag: memoryFlag}
-	case !quota.Partial():
+	if limit == 0 || !r.addsLease(op) {
 		return nil
 	}
-	return quota.Check(quotas.Leases, t.matching(quota)+quota.Used(quotas.CountInflight), limit)
+
+	// inflight includes op, unless that took the direct path (direct.go).
+	needed := len(r.deadlines.byName) + max(r.lessor.inflight, 1)
+	if needed > limit {
+		resource := "leases in " + cmp.Or(r.lessor.domain, "the cluster")
+		return &leases.ExhaustedError{Resource: resource, Limit: uint64(limit), Flag: memoryFlag}
+	}
+
+	if !quota.Partial() {
+		return nil
+	}
+
+	neededByRule := r.deadlines.matching(quota) + quota.Used(quotas.CountInflight)
+	return quota.Check(quotas.Leases, neededByRule, limit)
 }
 
-func countMatching(q *quotas.Quota, held []*leases.Lease) int {
-	return len(slices.DeleteFunc(slices.Clone(held), func(l *leases.Lease) bool { return !q.Match(l.Name) }))
-}
-
+// setHasWaiters does nothing, because the owner sees the end of every lease at once.
 func (r *ownedTable) setHasWaiters(string, bool) {}
 
-func (r *ownedTable) find(name string) (l *leases.Lease) {
-	r.fsm.View(func(table *table.Table) { l, _ = table.Get(name) })
+func (r *ownedTable) find(name string) *leases.Lease {
+	var l *leases.Lease
+	r.fsm.View(func(t *table.Table) { l, _ = t.Get(name) })
 	return l
 }
 
 func (r *ownedTable) lookup(name string) (l *leases.Lease, last leases.EndRecord) {
-	r.fsm.View(func(table *table.Table) {
-		l, _ = table.Get(name)
-		last, _ = table.Last(name)
+	r.fsm.View(func(t *table.Table) {
+		l, _ = t.Get(name)
+		last, _ = t.Last(name)
 	})
 	return l, last
 }
 
-func (r *ownedTable) list(ctx context.Context, prefix, after string, limit int) (p page, err error) {
+// list confirms that this node still owns the table, and then reads a page from it. A leader and a
+// delegate confirm that differently, so the call goes through the replicator that embeds r.
+func (r *ownedTable) list(ctx context.Context, prefix, after string, limit int) (page, error) {
 	if err := r.lessor.replicator.confirmRead(ctx, prefix); err != nil {
 		return page{}, err
 	}
 
-	r.fsm.View(func(table *table.Table) {
-		p.at = leases.Position{Epoch: table.Epoch(), Revision: table.Revision()}
-		for l := range table.From(prefix, after) {
-			p.more = len(p.leases) == limit
-			if p.more {
+	var found page
+	r.fsm.View(func(t *table.Table) {
+		found.at = leases.Position{Epoch: t.Epoch(), Revision: t.Revision()}
+
+		for l := range t.From(prefix, after) {
+			if len(found.leases) == limit {
+				found.more = true
 				return
 			}
-			p.leases = append(p.leases, l)
+			found.leases = append(found.leases, l)
 		}
 	})
-	return p, nil
+	return found, nil
 }
 
-// check fails if the lessor stops during the call, because the table may then be another group's.
-func (r *ownedTable) check(ctx context.Context, h leases.Ref) (c leases.CheckResult, err error) {
-	if err := r.lessor.replicator.confirmRead(ctx, h.Name); err != nil {
-		return c, err
+// check returns the confirmed state of a token.
+func (r *ownedTable) check(ctx context.Context, ref leases.Ref) (leases.CheckResult, error) {
+	if err := r.lessor.replicator.confirmRead(ctx, ref.Name); err != nil {
+		return leases.CheckResult{}, err
 	}
-	r.fsm.View(func(table *table.Table) { c = table.Check(h.Name, h.Token) })
-	if r.lessor.ctx.Err() != nil {
+
+	var result leases.CheckResult
+	r.fsm.View(func(t *table.Table) { result = t.Check(ref.Name, ref.Token) })
+
+	// After the lessor has stopped, the node may reset the table for another Raft group.
+	if r.lessor.stopped() {
 		return leases.CheckResult{}, r.lessor.stoppedError()
 	}
-	return c, nil
+	return result, nil
 }
 
-func (r *ownedTable) longestTTL() (ttl time.Duration) {
-	r.fsm.View(func(table *table.Table) { ttl = table.MaxTTL() })
+func (r *ownedTable) all() []*leases.Lease {
+	var held []*leases.Lease
+	r.fsm.View(func(t *table.Table) { held = slices.Collect(t.All()) })
+	return held
+}
+
+func (r *ownedTable) longestTTL() time.Duration {
+	var ttl time.Duration
+	r.fsm.View(func(t *table.Table) { ttl = t.MaxTTL() })
 	return ttl
 }
 
-func (r *ownedTable) count() (n int) {
+func (r *ownedTable) count() int {
+	var n int
 	r.fsm.View(func(t *table.Table) { n = t.Len() })
 	return n
 }
 
-func (r *ownedTable) shards() (s leases.Shards, fill []uint32) {
-	r.fsm.View(func(table *table.Table) { s, fill = table.Shards(), slices.Clone(table.Fill()) })
-	return s, fill
+func (r *ownedTable) shards() (layout leases.Shards, usedBytes []uint32) {
+	r.fsm.View(func(t *table.Table) {
+		layout = t.Shards()
+		usedBytes = slices.Clone(t.Fill())
+	})
+	return layout, usedBytes
 }

@@ -9,41 +9,58 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 )
 
-// Waiters are notified of their position when they are queued and when it changes. One release
-// moves every waiter, so updates are sent in batches, at most once per positionInterval.
+// positionUpdates tracks the wait queues in which waiters have moved. A client that waits for a lease
+// is told its position in the queue, when it is queued and whenever that changes. But one grant
+// moves every waiter of the name, so telling them at once would make each grant cost as much as the
+// queue is long. Instead the queue is only marked here, and positionLoop sends the latest positions
+// a little later. They are only hints. Lessor.mu guards names.
+type positionUpdates struct {
+	names map[string]struct{} // of the marked queues
+	wake  chan struct{}       // wakes positionLoop; capacity 1
+}
+
 const (
+	// positionInterval is the shortest time between two batches of updates.
 	positionInterval = 250 * time.Millisecond
-	positionBatch    = 4096
+	// positionBatch is the number of waiters after which a batch starts no further queue.
+	positionBatch = 4096
 )
 
-// positionUpdates tracks the queues whose positions changed. Lessor.mu guards it.
-type positionUpdates struct {
-	names map[string]struct{}
-	wake  chan struct{} // capacity 1
-}
+// positionUnsent in pendingAcquire.position means that the client needs an update, whatever its
+// position is. Real positions start at 1.
+const positionUnsent = 0
 
 func newPositionUpdates() positionUpdates {
 	return positionUpdates{names: map[string]struct{}{}, wake: make(chan struct{}, 1)}
 }
 
+// moved marks name's queue for the next batch.
 func (p *positionUpdates) moved(name string) {
 	p.names[name] = struct{}{}
 	await.Signal(p.wake)
 }
 
-// notifyPosition sends a waiter its 1-based position if it changed.
+// notifyPosition sends a waiter its position, unless it has that already. The caller must hold
+// Lessor.mu.
 func (p *pendingAcquire) notifyPosition(position int) {
-	if p.position != position {
-		p.position = position
-		p.session.notify(leases.Queued{Name: p.Name, Attempt: p.Attempt, Position: position, Err: p.failure})
+	if p.position == position {
+		return
 	}
+
+	p.position = position
+	p.session.notify(leases.Queued{Name: p.Name, Attempt: p.Attempt, Position: position, Err: p.failure})
 }
 
-// setFailure makes the next notifyPosition report the start or end of a failure.
+// setFailure records the problem that keeps a waiter from being granted, or nil if there is none.
+// The client learns of it with its position, so the start or end of a problem forces the next
+// notifyPosition to send an update. The caller must hold Lessor.mu.
 func (p *pendingAcquire) setFailure(err error) {
-	if (err == nil) != (p.failure == nil) {
-		p.position = 0
+	wasFailing := p.failure != nil
+	isFailing := err != nil
+	if isFailing != wasFailing {
+		p.position = positionUnsent
 	}
+
 	p.failure = err
 }
 
@@ -55,28 +72,39 @@ func (le *Lessor) positionLoop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		if clock.Wait(ctx, le.cfg.Clock, le.cfg.Clock.Now().Add(positionInterval)) != nil {
+
+		// Let further moves accumulate, so that they share one update.
+		sendAt := le.cfg.Clock.Now().Add(positionInterval)
+		if err := clock.Wait(ctx, le.cfg.Clock, sendAt); err != nil {
 			return
 		}
+
 		le.sendPositions()
 	}
 }
 
+// sendPositions sends one batch of updates. The batch is limited because it holds mu.
 func (le *Lessor) sendPositions() {
 	le.mu.Lock()
 	defer le.mu.Unlock()
-	sent := 0
+
+	visited := 0
 	for name := range le.positions.names {
-		if sent >= positionBatch {
-			le.positions.moved(name) // continue with the next batch
+		if visited >= positionBatch {
+			le.positions.moved(name) // wakes the loop for another batch
 			return
 		}
+
 		delete(le.positions.names, name)
-		if q := le.queues[name]; q != nil {
-			for i, c := range q.waiting {
-				c.notifyPosition(i + 1)
-			}
-			sent += len(q.waiting)
+
+		q := le.queues[name]
+		if q == nil {
+			continue
 		}
+
+		for i, waiter := range q.waiting {
+			waiter.notifyPosition(i + 1)
+		}
+		visited += len(q.waiting)
 	}
 }

@@ -10,31 +10,37 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 )
 
-// quorumChecker verifies that this node is still the leader (N4). It runs one check at a time,
-// shared by all requests that arrived before the check started.
+// quorumChecker verifies that this node is still the Raft leader (N4). A leader can be deposed
+// without noticing, and its table is then out of date. So before it gives a definite response from
+// memory, it asks a majority of the voters to confirm its term. That is a quorum check.
+//
+// The simple design runs one check per request. To save round trips, quorumChecker runs one check at
+// a time, and all requests that arrive meanwhile share the next one. A request must never join the
+// running check: a voter may have confirmed the term, and then elected another leader, before the
+// request arrived.
 type quorumChecker struct {
 	clock   clock.Clock
 	rules   rules.Set
-	timeout time.Duration
-	check   func(context.Context) error
+	timeout time.Duration               // for one check
+	check   func(context.Context) error // RaftConfig.CheckQuorum
+	wake    chan struct{}               // tells run that there is a next check; capacity 1
 
 	mu      sync.Mutex   // guards the fields below
-	waiting *quorumCheck // collects requests until it starts
-	running *quorumCheck
-	wake    chan struct{} // capacity 1
+	next    *quorumCheck // collects requests until it starts; nil if none waits for it
+	running *quorumCheck // nil between checks
 }
 
-// quorumCheck is a single check. done is closed when it completes.
+// quorumCheck is a single check. Read start and err only after done is closed.
 type quorumCheck struct {
-	start clock.Instant
-	err   error
+	start clock.Instant // read before any voter was asked
+	err   error         // nil if a majority confirmed the term
 	done  chan struct{}
 }
 
 func newQuorumChecker(
-	c clock.Clock, set rules.Set, timeout time.Duration, check func(context.Context) error,
+	clk clock.Clock, set rules.Set, timeout time.Duration, check func(context.Context) error,
 ) *quorumChecker {
-	return &quorumChecker{clock: c, rules: set, timeout: timeout, check: check, wake: make(chan struct{}, 1)}
+	return &quorumChecker{clock: clk, rules: set, timeout: timeout, check: check, wake: make(chan struct{}, 1)}
 }
 
 // wait waits for a check that starts after the call, and returns its start time. Errors match
@@ -45,17 +51,9 @@ func (q *quorumChecker) wait(ctx context.Context) (clock.Instant, error) {
 	}
 
 	q.mu.Lock()
-	joined := q.waiting
-	if !q.rules.On(rules.QuorumCheckFreshness) && q.running != nil {
-		joined = q.running
-	}
-	if joined == nil {
-		joined = &quorumCheck{done: make(chan struct{})}
-		q.waiting = joined
-		await.Signal(q.wake)
-	}
-
+	joined := q.join()
 	q.mu.Unlock()
+
 	select {
 	case <-joined.done:
 		return joined.start, joined.err
@@ -64,44 +62,64 @@ func (q *quorumChecker) wait(ctx context.Context) (clock.Instant, error) {
 	}
 }
 
-// run performs checks until ctx ends, then fails all waiters with stopped.
-func (q *quorumChecker) run(ctx context.Context, stopped error) {
+// join returns the next check, and schedules one if there is none. The caller must hold q.mu.
+func (q *quorumChecker) join() *quorumCheck {
+	// Tests turn this rule off to show that joining the running check is unsafe.
+	if !q.rules.On(rules.QuorumCheckFreshness) && q.running != nil {
+		return q.running
+	}
+
+	if q.next == nil {
+		q.next = &quorumCheck{done: make(chan struct{})}
+		await.Signal(q.wake)
+	}
+	return q.next
+}
+
+// run performs checks until ctx ends, then fails all current and later waiters with stoppedErr.
+func (q *quorumChecker) run(ctx context.Context, stoppedErr error) {
 	for ctx.Err() == nil {
 		select {
 		case <-ctx.Done():
 		case <-q.wake:
-			q.runOne(ctx)
+			q.runNext(ctx)
 		}
 	}
 
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.waiting != nil {
-		q.waiting.err = stopped
-		close(q.waiting.done)
+
+	if q.next != nil {
+		q.next.err = stoppedErr
+		close(q.next.done)
 	}
 
-	// Later calls to wait fail immediately.
-	q.waiting = &quorumCheck{err: stopped, done: make(chan struct{})}
-	close(q.waiting.done)
+	// Later calls to wait join this check, which has already failed.
+	q.next = &quorumCheck{err: stoppedErr, done: make(chan struct{})}
+	close(q.next.done)
 }
 
-func (q *quorumChecker) runOne(ctx context.Context) {
+// runNext performs the next check, if there is one. Requests that arrive from now on get another.
+func (q *quorumChecker) runNext(ctx context.Context) {
 	q.mu.Lock()
-	current := q.waiting
-	q.waiting = nil
+	current := q.next
+	q.next = nil
 	q.running = current
 	q.mu.Unlock()
+
 	if current == nil {
 		return
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, q.timeout)
 	defer cancel()
+
 	current.start = q.clock.Now()
 	current.err = q.check(ctx)
+
 	q.mu.Lock()
 	q.running = nil
 	q.mu.Unlock()
+
 	close(current.done)
 }

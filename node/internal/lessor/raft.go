@@ -16,17 +16,26 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
+// This file connects a lessor to a Raft leader. Grants, releases and expiries are ops in the Raft
+// log, while renewals stay in the leader's memory (renew.go).
+//
+// In a cluster with an arbiter, being the leader is not enough, because the other members can take
+// over and grant leases through the arbiter. The leader may act only during its window, the time for
+// which it knows that no takeover can happen. Authority tells the lessor about that.
+
 // Authority limits what a Raft leader may do in a cluster with an arbiter. Methods without a context
 // may be called with the lessor's mutex held, so they must not block or call the lessor.
 type Authority interface {
 	// CheckWindow returns an error matching leases.ErrUnavailable unless the window is open (W1).
 	CheckWindow() error
-	// WaitToAcknowledge waits until the ops committed so far may be acknowledged (A1, A4). It fails
-	// only if ctx ends, so a running lessor never misses the result of an applied op.
+	// WaitToAcknowledge waits until the ops committed so far may be acknowledged, which is when a
+	// takeover is sure to allow for them (A1, A4). It fails only if ctx ends, so a running lessor never
+	// misses the result of an applied op.
 	WaitToAcknowledge(ctx context.Context) error
 	// InitialDeadline returns when a lease from before this lessor may expire (W4).
 	InitialDeadline(ttl time.Duration) clock.Instant
-	// TTLAllowed reports whether the TTL ceiling covers ttl (W5).
+	// TTLAllowed reports whether the TTL ceiling covers ttl. The ceiling is the arbiter's upper bound
+	// on all TTLs, from which a takeover knows how long old leases can last (W5).
 	TTLAllowed(ttl time.Duration) bool
 	// WaitForTTL waits until the TTL ceiling covers ttl.
 	WaitForTTL(ctx context.Context, ttl time.Duration) error
@@ -37,9 +46,10 @@ type RaftConfig struct {
 	FSM       *fsm.FSM
 	Proposer  *fsm.Proposer // owned and run by the lessor
 	Authority Authority     // nil without an arbiter
+
 	// CheckQuorum returns nil once a majority of voters, contacted after the call, confirm the term.
 	CheckQuorum   func(context.Context) error
-	QuorumTimeout time.Duration
+	QuorumTimeout time.Duration // for one call of CheckQuorum
 }
 
 // raftReplicator replicates ops through the Raft log.
@@ -47,11 +57,20 @@ type raftReplicator struct {
 	ownedTable
 	proposer *fsm.Proposer
 	quorum   *quorumChecker
-	bumped   uint32 // the last epoch for which a bump was proposed, or 0; guarded by Lessor.mu
 
-	layout leases.Shards    // zero without an arbiter; guarded by Lessor.mu
-	costs  []map[string]int // by shard and name; nil until checkQuota needs it; guarded by Lessor.mu
+	// Lessor.mu guards the fields below.
+
+	// bumpedFrom is the epoch whose end maybeBumpEpoch has proposed, or noEpoch.
+	bumpedFrom uint32
+	// layout describes the arbiter's shards as of the latest proposal. It is zero without an arbiter.
+	layout leases.Shards
+	// costs has the bytes that each held or proposed lease takes in its shard, by shard and name. It
+	// is nil until checkQuota first needs it, so that a cluster without quotas pays nothing.
+	costs []map[string]int
 }
+
+// noEpoch is below the first epoch of any cluster.
+const noEpoch = 0
 
 var _ replicator = (*raftReplicator)(nil)
 
@@ -59,17 +78,19 @@ var _ replicator = (*raftReplicator)(nil)
 // a new lessor. Before creating it, wait for the previous one's goroutines and then for a barrier,
 // so that none of its ops can be applied later. Then wait until ops may be acknowledged, because
 // renewals acknowledge the leases that are already in the table.
-func NewRaft(c Config, r RaftConfig) *Lessor {
-	if c.Rules.On(rules.WindowPropose) && r.Authority != nil {
-		r.Proposer.SetPrecheck(r.Authority.CheckWindow)
+func NewRaft(cfg Config, leader RaftConfig) *Lessor {
+	if cfg.Rules.On(rules.WindowPropose) && leader.Authority != nil {
+		leader.Proposer.SetPrecheck(leader.Authority.CheckWindow)
 	}
-	if r.Authority != nil {
-		r.Proposer.SetPostcheck(r.Authority.WaitToAcknowledge)
+	if leader.Authority != nil {
+		leader.Proposer.SetPostcheck(leader.Authority.WaitToAcknowledge)
 	}
-	le := &Lessor{cfg: c, authority: r.Authority}
+
+	le := &Lessor{cfg: cfg, authority: leader.Authority}
 	le.replicator = &raftReplicator{
-		ownedTable: ownedTable{lessor: le, fsm: r.FSM}, proposer: r.Proposer,
-		quorum: newQuorumChecker(c.Clock, c.Rules, r.QuorumTimeout, r.CheckQuorum),
+		ownedTable: ownedTable{lessor: le, fsm: leader.FSM},
+		proposer:   leader.Proposer,
+		quorum:     newQuorumChecker(cfg.Clock, cfg.Rules, leader.QuorumTimeout, leader.CheckQuorum),
 	}
 	return le
 }
@@ -81,18 +102,21 @@ func (r *raftReplicator) run(ctx context.Context, running *sync.WaitGroup) {
 }
 
 func (r *raftReplicator) stoppedError() error {
+	cfg := &r.lessor.cfg
+
+	// With an arbiter, a lessor also stops when its window closes, so the node may still be the leader.
 	if r.lessor.authority != nil {
-		return &leases.UnavailableError{
-			Reason: fmt.Sprintf("%s is no longer serving in term %d", r.lessor.cfg.Node, r.lessor.cfg.Term),
-		}
+		return &leases.UnavailableError{Reason: fmt.Sprintf("%s is no longer serving in term %d", cfg.Node, cfg.Term)}
 	}
-	return &leases.UnavailableError{
-		Reason: fmt.Sprintf("%s is no longer the leader of term %d", r.lessor.cfg.Node, r.lessor.cfg.Term),
-	}
+	return &leases.UnavailableError{Reason: fmt.Sprintf("%s is no longer the leader of term %d", cfg.Node, cfg.Term)}
 }
 
 func (r *raftReplicator) propose(op table.Op, callback fsm.Callback) error {
-	r.fsm.View(func(table *table.Table) { op.Epoch, r.layout = table.Epoch(), table.Shards() })
+	r.fsm.View(func(t *table.Table) {
+		op.Epoch = t.Epoch()
+		r.layout = t.Shards()
+	})
+
 	if err := r.checkQuota(op); err != nil {
 		if op.Kind != table.KindTransfer {
 			return err
@@ -100,29 +124,36 @@ func (r *raftReplicator) propose(op table.Op, callback fsm.Callback) error {
 		op.Kind = table.KindRelease // a transfer that cannot grant only releases (W8)
 	}
 
+	// The callback uses these copies, so that it does not capture all of op.
 	kind := op.Kind
-	name := op.Name // avoids capturing all of op
+	name := op.Name
+
 	err := r.proposer.Propose(op, func(result table.Result, err error) {
-		le := r.lessor
-		le.mu.Lock()
-		defer le.mu.Unlock()
-		defer r.recount(name)
+		r.lessor.mu.Lock()
+		defer r.lessor.mu.Unlock()
+		defer r.updateCost(name) // after callback, which changes the name's request in flight
+
 		if err == nil {
 			r.applied(kind, &result)
 		}
-		if result.Outcome == table.Reserved {
+		if result.Outcome == table.Reserved { // a block for a domain uses up tokens, as a grant does
 			r.maybeBumpEpoch()
 		}
+
 		callback(result, err)
 	})
-	if err == nil {
-		r.recount(name)
+	if err != nil {
+		return err
 	}
-	return err
+
+	r.updateCost(name)
+	return nil
 }
 
-// checkQuota applies op's quota to the held and the proposed leases. It indexes them on first use, so
-// that a cluster without quotas pays nothing. The caller must hold mu.
+// checkQuota rejects a grant for which there is no room, counting the held and the proposed leases.
+// Without an arbiter, the limit is a number of leases. With one, all leases must fit its shards in
+// case of a takeover (W9). The table enforces that total, and checkQuota a policy rule's part of it.
+// The caller must hold mu.
 func (r *raftReplicator) checkQuota(op table.Op) error {
 	if r.layout.Count == 0 {
 		return r.checkMemory(&op, op.Quota)
@@ -130,32 +161,46 @@ func (r *raftReplicator) checkQuota(op table.Op) error {
 	if !op.Quota.Partial() {
 		return nil
 	}
+
 	if r.costs == nil {
-		for range r.layout.Count {
-			r.costs = append(r.costs, map[string]int{})
-		}
-		for _, l := range r.all() {
-			r.recount(l.Name)
-		}
-		for name := range r.lessor.queues { //arch:any-order each name has its own entry
-			r.recount(name)
-		}
+		r.indexCosts()
 	}
-	return op.CheckQuota(r.layout, maps.All(r.costs[r.layout.Of(op.Name)])) //arch:any-order it sums them
+
+	shardCosts := r.costs[r.layout.Of(op.Name)]
+	return op.CheckQuota(r.layout, maps.All(shardCosts)) //arch:any-order it sums them
 }
 
-// recount updates the index after an op on name was proposed or completed. The caller must hold mu.
-func (r *raftReplicator) recount(name string) {
+// indexCosts builds costs. The caller must hold mu.
+func (r *raftReplicator) indexCosts() {
+	for range r.layout.Count {
+		r.costs = append(r.costs, map[string]int{})
+	}
+
+	for _, l := range r.all() {
+		r.updateCost(l.Name)
+	}
+	for name := range r.lessor.queues { //arch:any-order each name has its own entry
+		r.updateCost(name)
+	}
+}
+
+// updateCost updates costs after an op on name was proposed or completed. A name that is both held
+// and proposed ends up with only one of the two leases, so it costs as much as the larger. The caller
+// must hold mu.
+func (r *raftReplicator) updateCost(name string) {
 	if r.costs == nil {
 		return
 	}
-	costs := r.costs[r.layout.Of(name)]
-	delete(costs, name)
+
+	shardCosts := r.costs[r.layout.Of(name)]
+	delete(shardCosts, name)
+
 	if l := r.find(name); l != nil {
-		costs[name] = table.Cost(name, l.Owner, l.Attributes)
+		shardCosts[name] = table.Cost(name, l.Owner, l.Attributes)
 	}
 	if q := r.lessor.queues[name]; q != nil && q.proposed != nil {
-		costs[name] = max(costs[name], table.Cost(name, q.proposed.Owner, q.proposed.Attributes))
+		proposedCost := table.Cost(name, q.proposed.Owner, q.proposed.Attributes)
+		shardCosts[name] = max(shardCosts[name], proposedCost)
 	}
 }
 
@@ -164,18 +209,21 @@ func (r *raftReplicator) granted(l *leases.Lease, waited bool) {
 	r.maybeBumpEpoch()
 }
 
-// checkWindow returns an error if the cluster has an arbiter and the window is closed.
+// checkWindow returns an error if the cluster has an arbiter and this lessor's window is closed.
 func (r *raftReplicator) checkWindow() error {
-	switch {
-	case r.lessor.authority == nil:
+	if r.lessor.authority == nil {
 		return nil
-	case r.lessor.ctx.Err() != nil:
+	}
+
+	// If a window is open after this lessor has stopped, it belongs to a later lessor.
+	if r.lessor.stopped() {
 		return r.stoppedError()
 	}
 	return r.lessor.authority.CheckWindow()
 }
 
-// confirmRead runs a quorum check, because a deposed leader's table may be stale.
+// confirmRead runs a quorum check, because a deposed leader's table may be stale. So is the table of
+// a leader after a takeover, which the window rules out.
 func (r *raftReplicator) confirmRead(ctx context.Context, _ string) error {
 	if _, err := r.quorum.wait(ctx); err != nil {
 		return err
@@ -183,38 +231,47 @@ func (r *raftReplicator) confirmRead(ctx context.Context, _ string) error {
 	return r.checkWindow()
 }
 
-// maybeBumpEpoch starts a new epoch once half of the token counter is used (N6). With an arbiter
-// the authority driver does this, because the root register must change first. The caller must hold
-// mu.
+// maybeBumpEpoch keeps the cluster from running out of fencing tokens. A token consists of an epoch
+// and a counter, so it starts a new epoch once half of the counter is used (N6). With an arbiter the
+// authority driver does this, because the root register must change first. The caller must hold mu.
 func (r *raftReplicator) maybeBumpEpoch() {
-	if r.lessor.authority != nil {
+	le := r.lessor
+	if le.authority != nil {
 		return
 	}
 
 	var epoch, counter uint32
-	r.fsm.View(func(table *table.Table) { epoch, counter = table.Epoch(), table.Counter() })
-	if counter < tokens.MaxCounter/2 || r.bumped == epoch {
+	r.fsm.View(func(t *table.Table) {
+		epoch = t.Epoch()
+		counter = t.Counter()
+	})
+	if counter < tokens.MaxCounter/2 || r.bumpedFrom == epoch {
 		return
 	}
 
-	r.bumped = epoch
-	le := r.lessor
+	r.bumpedFrom = epoch
 	le.cfg.Log.Info("half of the epoch's tokens are used; starting a new epoch", "epoch", epoch+1)
-	failed := func(err error) {
-		r.bumped = 0 // the next grant tries again
-		le.cfg.Log.Warn("failed to raise the epoch", "err", err)
-	}
 
-	err := r.proposer.Propose(table.Op{Kind: table.KindBump, Epoch: epoch + 1}, func(_ table.Result, err error) {
-		if err != nil {
-			le.mu.Lock()
-			defer le.mu.Unlock()
-			failed(err)
+	bump := table.Op{Kind: table.KindBump, Epoch: epoch + 1}
+	err := r.proposer.Propose(bump, func(_ table.Result, err error) {
+		if err == nil {
+			return
 		}
+
+		le.mu.Lock()
+		defer le.mu.Unlock()
+
+		r.bumpFailed(err)
 	})
 	if err != nil {
-		failed(err)
+		r.bumpFailed(err)
 	}
+}
+
+// bumpFailed makes the next grant try the bump again. The caller must hold mu.
+func (r *raftReplicator) bumpFailed(err error) {
+	r.bumpedFrom = noEpoch
+	r.lessor.cfg.Log.Warn("failed to raise the epoch", "err", err)
 }
 
 // RaiseEpoch raises the table's epoch to at least to. It is for clusters without an arbiter.
@@ -231,9 +288,13 @@ func (le *Lessor) RaiseEpoch(ctx context.Context, to uint32) error {
 	}
 
 	result, err := await.Propose(ctx, r.proposer, table.Op{Kind: table.KindBump, Epoch: to})
+	if err != nil {
+		return err
+	}
+
 	// StaleEpoch means that a concurrent bump got there first.
-	if err == nil && result.Outcome != table.Bumped && result.Outcome != table.StaleEpoch {
+	if result.Outcome != table.Bumped && result.Outcome != table.StaleEpoch {
 		return &leases.UnavailableError{Reason: "unexpected lease table outcome: " + result.Outcome.String()}
 	}
-	return err
+	return nil
 }

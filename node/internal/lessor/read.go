@@ -9,29 +9,42 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// Get returns the confirmed state of a name (N5). It reports a name as free only if the grace
-// period ended before the read began.
+// This file has the lessor's reads. Get, List, Queue and Check are confirmed: this node's view may be
+// out of date, so the replicator first makes sure that it reflects all earlier changes (N5). The
+// other reads report local state as it is.
+//
+// During the grace period after a takeover, even a confirmed view may lack a lease whose holder has
+// yet to reclaim it, so no read may report a lease as absent. Reads test for the grace period before
+// they confirm. A test afterwards could pass although the read missed a reclaim just before its end.
+
+// Get returns the confirmed state of a name. It reports a name as free only if the grace period
+// ended before the read began.
 func (le *Lessor) Get(ctx context.Context, name string) (leases.State, error) {
 	graceErr := le.checkGraceEnded()
+
 	if err := le.replicator.confirmRead(ctx, name); err != nil {
 		return leases.State{}, err
 	}
 
 	le.mu.Lock()
 	defer le.mu.Unlock()
-	s := leases.State{Name: name}
-	l, last := le.replicator.lookup(name)
-	switch {
-	case l != nil:
-		s = le.state(l)
-	case graceErr != nil:
-		return leases.State{}, graceErr
-	case le.ctx.Err() != nil: // the table may have been reset
-		return leases.State{}, le.stoppedError()
+
+	state := leases.State{Name: name}
+	held, last := le.replicator.lookup(name)
+	if held != nil {
+		state = le.heldState(held)
+	} else {
+		if graceErr != nil {
+			return leases.State{}, graceErr
+		}
+		if le.stopped() { // the table may be empty only because it was reset
+			return leases.State{}, le.stoppedError()
+		}
 	}
 
-	s.Last, s.Waiters = last, le.queueLength(name)
-	return s, nil
+	state.Last = last
+	state.Waiters = le.queueLength(name)
+	return state, nil
 }
 
 // queueLength returns how many requests wait for a name on this node. The caller must hold mu.
@@ -42,15 +55,23 @@ func (le *Lessor) queueLength(name string) int {
 	return 0
 }
 
-// state describes a held lease. The caller must hold mu.
-func (le *Lessor) state(l *leases.Lease) leases.State {
+// heldState describes a held lease. The caller must hold mu.
+func (le *Lessor) heldState(l *leases.Lease) leases.State {
 	return leases.State{
-		Name: l.Name, Held: true, Token: l.Token, Owner: l.Owner, Attributes: l.Attributes, TTL: l.TTL,
-		AcquiredAt: l.AcquiredAt, MaxRemaining: le.replicator.maxRemaining(l), Broken: l.Broken,
+		Name:         l.Name,
+		Held:         true,
+		Token:        l.Token,
+		Owner:        l.Owner,
+		Attributes:   l.Attributes,
+		TTL:          l.TTL,
+		AcquiredAt:   l.AcquiredAt,
+		MaxRemaining: le.replicator.maxRemaining(l),
+		Broken:       l.Broken,
 	}
 }
 
-// List returns a page of held leases. It fails during a grace period.
+// List returns up to limit held leases whose names start with prefix and sort after the name after.
+// limit must be positive. It fails during a grace period.
 func (le *Lessor) List(ctx context.Context, prefix, after string, limit int) (leases.Page, error) {
 	if err := le.checkGraceEnded(); err != nil {
 		return leases.Page{}, err
@@ -61,18 +82,21 @@ func (le *Lessor) List(ctx context.Context, prefix, after string, limit int) (le
 		return leases.Page{}, err
 	}
 
-	p := leases.Page{At: found.at}
+	result := leases.Page{At: found.at}
 	for _, l := range found.leases {
-		le.mu.Lock() // for one lease at a time, so that grants do not wait for the whole page
-		s := le.state(l)
-		s.Waiters = le.queueLength(l.Name)
+		// Lock for one lease at a time, so that grants do not wait for the whole page.
+		le.mu.Lock()
+		state := le.heldState(l)
+		state.Waiters = le.queueLength(l.Name)
 		le.mu.Unlock()
-		p.Leases = append(p.Leases, s)
+
+		result.Leases = append(result.Leases, state)
 	}
+
 	if found.more {
-		p.Next = found.leases[limit-1].Name
+		result.Next = found.leases[limit-1].Name
 	}
-	return p, nil
+	return result, nil
 }
 
 // Queue returns the requests that wait for a name on this node.
@@ -83,6 +107,7 @@ func (le *Lessor) Queue(ctx context.Context, name string) ([]leases.Waiter, erro
 
 	le.mu.Lock()
 	defer le.mu.Unlock()
+
 	q := le.queues[name]
 	if q == nil {
 		return nil, nil
@@ -90,32 +115,38 @@ func (le *Lessor) Queue(ctx context.Context, name string) ([]leases.Waiter, erro
 
 	now := le.cfg.Clock.Now()
 	waiters := make([]leases.Waiter, len(q.waiting))
-	for i, c := range q.waiting {
-		waiters[i] = leases.Waiter{Position: i + 1, ID: c.id, Owner: c.Owner, Waiting: now.Sub(c.since)}
+	for i, pending := range q.waiting {
+		waiters[i] = leases.Waiter{
+			Position: i + 1,
+			ID:       pending.waiterID,
+			Owner:    pending.Owner,
+			Waiting:  now.Sub(pending.queuedAt),
+		}
 	}
 	return waiters, nil
 }
 
-// Check returns the confirmed state of a token (N5). During a grace period it cannot report a token
-// as ended, because the holder may still reclaim it. It tests for a grace period before the read,
-// which is safe because a grace period never restarts within an epoch.
-func (le *Lessor) Check(ctx context.Context, h leases.Ref) (leases.CheckResult, error) {
+// Check returns the confirmed state of a token. It reports a token as ended only if the grace period
+// ended before the read began.
+func (le *Lessor) Check(ctx context.Context, ref leases.Ref) (leases.CheckResult, error) {
 	graceErr := le.checkGraceEnded()
-	c, err := le.replicator.check(ctx, h)
-	switch {
-	case err != nil:
+
+	result, err := le.replicator.check(ctx, ref)
+	if err != nil {
 		return leases.CheckResult{}, err
-	case graceErr != nil && c.TokenState == leases.TokenEnded:
+	}
+
+	if graceErr != nil && result.TokenState == leases.TokenEnded {
 		return leases.CheckResult{}, graceErr
 	}
-	return c, nil
+	return result, nil
 }
 
 // CachedLease returns the lease last read from the arbiter. It returns nil unless the lessor serves
 // a fallback epoch of at least minEpoch.
 func (le *Lessor) CachedLease(name string, minEpoch uint32) *leases.Lease {
-	r, ok := le.replicator.(*fallbackReplicator)
-	if !ok || r.epoch.Epoch < minEpoch {
+	r, inFallback := le.replicator.(*fallbackReplicator)
+	if !inFallback || r.epochConfig.Epoch < minEpoch {
 		return nil
 	}
 	return r.find(name)
@@ -132,39 +163,62 @@ func (le *Lessor) Stats() Stats {
 	le.mu.Lock()
 	waiters := le.waiters
 	le.mu.Unlock()
+
 	_, usage := le.replicator.shards()
 	return Stats{Leases: le.replicator.count(), Waiters: waiters, ShardUsage: usage}
 }
 
-// QuotaUse returns the use of each quota, in its fullest shard if any, from local state that may be stale.
+// QuotaUse returns how much of its quota each policy rule uses, from local state that may be stale.
 // In fallback mode, that includes each rule's wait for the arbiter.
 func (le *Lessor) QuotaUse(ruleQuotas []*quotas.Quota) []quotas.Use {
-	all := le.leaseUse(ruleQuotas)
-	if r, ok := le.replicator.(*fallbackReplicator); ok {
-		all = append(all, r.replicator.QuotaUse()...)
+	uses := le.leaseUse(ruleQuotas)
+	if r, inFallback := le.replicator.(*fallbackReplicator); inFallback {
+		uses = append(uses, r.driver.QuotaUse()...)
 	}
-	return all
+	return uses
 }
 
-func (le *Lessor) leaseUse(ruleQuotas []*quotas.Quota) (all []quotas.Use) {
-	shards, _ := le.replicator.shards()
-	if len(ruleQuotas) == 0 || shards.Count == 0 && le.cfg.Limits.Leases == 0 {
+// leaseUse returns the room that each quota's leases take. With an arbiter, that is their size in the
+// shard where it is greatest. Otherwise it is their number, if that is limited.
+func (le *Lessor) leaseUse(ruleQuotas []*quotas.Quota) []quotas.Use {
+	layout, _ := le.replicator.shards()
+	sharded := layout.Count != 0
+	limited := sharded || le.cfg.Limits.Leases != 0
+	if len(ruleQuotas) == 0 || !limited {
 		return nil
 	}
 
 	held := le.replicator.all()
-	for _, q := range ruleQuotas {
-		if shards.Count == 0 {
-			all = append(all, q.Use(quotas.Leases, countMatching(q, held), le.cfg.Limits.Leases))
-			continue
+
+	var uses []quotas.Use
+	for _, quota := range ruleQuotas {
+		if sharded {
+			uses = append(uses, quota.Use(quotas.ShardBytes, fullestShard(quota, held, layout), int(layout.Bytes)))
+		} else {
+			uses = append(uses, quota.Use(quotas.Leases, countMatching(quota, held), le.cfg.Limits.Leases))
 		}
-		used := make([]int, shards.Count)
-		for _, l := range held {
-			if q.Match(l.Name) {
-				used[shards.Of(l.Name)] += table.Cost(l.Name, l.Owner, l.Attributes)
-			}
-		}
-		all = append(all, q.Use(quotas.ShardBytes, slices.Max(used), int(shards.Bytes)))
 	}
-	return all
+	return uses
+}
+
+// fullestShard returns the most bytes that quota's leases take in any one shard.
+func fullestShard(quota *quotas.Quota, held []*leases.Lease, layout leases.Shards) int {
+	used := make([]int, layout.Count)
+	for _, l := range held {
+		if quota.Match(l.Name) {
+			used[layout.Of(l.Name)] += table.Cost(l.Name, l.Owner, l.Attributes)
+		}
+	}
+	return slices.Max(used)
+}
+
+// countMatching returns how many of the leases count against quota.
+func countMatching(quota *quotas.Quota, held []*leases.Lease) int {
+	n := 0
+	for _, l := range held {
+		if quota.Match(l.Name) {
+			n++
+		}
+	}
+	return n
 }

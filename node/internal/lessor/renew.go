@@ -4,18 +4,83 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// renew extends lease deadlines in memory. Without an arbiter it first runs a quorum check, so that
-// a deposed leader neither renews a lease nor rejects a valid holder (N4, V1). With an arbiter, an
-// open window is enough to renew, and only rejections need the check (W3).
+// This file keeps leases alive. A renewal gives a lease another TTL. A reclaim is what a holder sends
+// instead after a takeover, when the arbiter does not know its lease yet.
+//
+// A Raft leader or a delegate renews by moving a deadline in its memory, without an op. The danger is
+// that it has been replaced without noticing: it could then extend a lease that its successor is about
+// to expire, or reject one that its successor has granted. So it must first make sure that it still
+// has authority. The leader's checks are here, and the delegate's are in domain.go. For fallback mode,
+// see fallback.go.
+
+// renew renews session's leases. It returns one error for each, or an error for the whole request.
+func (le *Lessor) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
+	for _, ref := range held {
+		if err := le.validateRef(ref); err != nil {
+			return nil, err
+		}
+	}
+
+	return le.replicator.renew(ctx, session, held)
+}
+
+// reclaim is like renew, for reclaims in the given epoch. It passes on only the requests with a valid
+// proof of their grant, because the replicator may have no record to check them against (S80).
+func (le *Lessor) reclaim(
+	ctx context.Context, s *session, epoch uint32, held []leases.ReclaimRequest,
+) ([]error, error) {
+	results := make([]error, len(held))
+
+	var proven []leases.ReclaimRequest
+	for i, req := range held {
+		if err := req.Validate(); err != nil {
+			return nil, err
+		}
+		if err := le.checkDomain(req.Name); err != nil {
+			return nil, err
+		}
+
+		if le.cfg.Rules.On(rules.ReclaimProof) {
+			results[i] = le.cfg.ProofKey.Verify(req.Ref, req.Proof)
+		}
+		if results[i] == nil {
+			proven = append(proven, req)
+		}
+	}
+	if len(proven) == 0 {
+		return results, nil
+	}
+
+	reclaimed, err := le.replicator.reclaim(ctx, s, epoch, proven)
+	if err != nil {
+		return nil, err
+	}
+
+	// reclaimed has one result for each request that has no error yet, in the same order.
+	next := 0
+	for i := range results {
+		if results[i] == nil {
+			results[i] = reclaimed[next]
+			next++
+		}
+	}
+	return results, nil
+}
+
+// renew extends lease deadlines in the leader's memory.
 func (r *raftReplicator) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	if r.lessor.authority != nil {
 		return r.renewInWindow(ctx, session, held)
 	}
+
+	// Without an arbiter, only a quorum check shows that this node is the leader. Any successor is
+	// elected after the check started, so the new TTLs count from then (N4, V1).
 	start, err := r.quorum.wait(ctx)
 	if err != nil {
 		return nil, err
@@ -23,6 +88,9 @@ func (r *raftReplicator) renew(ctx context.Context, session leases.ID, held []le
 	return r.extend(session, held, start)
 }
 
+// renewInWindow renews in a cluster with an arbiter. An open window (see Authority) is enough to
+// extend a lease, because a successor allows for it. But a rejection makes a holder stop, and may
+// come from a table that is out of date, so that still needs a quorum check (W3).
 func (r *raftReplicator) renewInWindow(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	results, err := r.extend(session, held, r.lessor.cfg.Clock.Now())
 	if err != nil {
@@ -30,8 +98,8 @@ func (r *raftReplicator) renewInWindow(ctx context.Context, session leases.ID, h
 	}
 
 	var rejected []leases.Ref
-	for i, err := range results {
-		if err != nil {
+	for i, result := range results {
+		if result != nil {
 			rejected = append(rejected, held[i])
 		}
 	}
@@ -39,14 +107,20 @@ func (r *raftReplicator) renewInWindow(ctx context.Context, session leases.ID, h
 		return results, nil
 	}
 
-	confirmed, err := r.confirmRejections(ctx, session, rejected)
-	for i, rejection := range results {
-		switch {
-		case rejection == nil:
-		case err != nil:
-			results[i] = err
-		default:
-			results[i], confirmed = confirmed[0], confirmed[1:]
+	// Replace each rejection with its confirmed result, or with the reason why there is none. The
+	// successful renewals stand either way.
+	confirmed, confirmErr := r.confirmRejections(ctx, session, rejected)
+	next := 0
+	for i, result := range results {
+		if result == nil {
+			continue
+		}
+
+		if confirmErr != nil {
+			results[i] = confirmErr
+		} else {
+			results[i] = confirmed[next]
+			next++
 		}
 	}
 	return results, nil
@@ -54,18 +128,22 @@ func (r *raftReplicator) renewInWindow(ctx context.Context, session leases.ID, h
 
 // confirmRejections retries rejected renewals after a quorum check.
 func (r *raftReplicator) confirmRejections(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
-	if err := r.confirmRead(ctx, ""); err != nil {
+	const anyName = "" // a quorum check confirms the whole table
+	if err := r.confirmRead(ctx, anyName); err != nil {
 		return nil, err
 	}
+
 	return r.extend(session, held, r.lessor.cfg.Clock.Now())
 }
 
-// extend checks and extends deadlines under the lock that also decides expiry (S23). The new TTLs
-// count from start, which must not precede the request's arrival.
+// extend checks and extends deadlines under the lock that also decides expiry, so that a lease cannot
+// expire in between (S23). The new TTLs count from start, which must not precede the request's
+// arrival.
 func (r *raftReplicator) extend(session leases.ID, held []leases.Ref, start clock.Instant) ([]error, error) {
 	le := r.lessor
 	le.mu.Lock()
 	defer le.mu.Unlock()
+
 	if err := le.checkServing(); err != nil {
 		return nil, err
 	}
@@ -75,47 +153,57 @@ func (r *raftReplicator) extend(session leases.ID, held []leases.Ref, start cloc
 
 	now := le.cfg.Clock.Now()
 	results := make([]error, len(held))
-	for i, h := range held {
-		results[i] = r.extendOne(session, h, start, now)
+	for i, ref := range held {
+		results[i] = r.extendOne(session, ref, start, now)
 	}
 	return results, nil
 }
 
-// extendOne must be called with mu held.
-func (r *ownedTable) extendOne(session leases.ID, h leases.Ref, start, now clock.Instant) error {
-	w := r.deadlines.byName[h.Name]
-	l := r.find(h.Name)
-	switch {
-	case l == nil || l.Token != h.Token || l.Session != session:
-		return notHeld(h, r.endRecord(h))
-	case w == nil || w.Token != h.Token: // applied, but not tracked yet
-		return &leases.UnavailableError{Reason: fmt.Sprintf("lease %q is still being granted", h.Name)}
-	case l.Broken:
-		return notHeld(h, leases.EndRecord{Reason: leases.ReasonBroken})
-	case w.expiring() || !now.Before(w.deadline):
-		return notHeld(h, leases.EndRecord{Reason: leases.ReasonExpired})
+// extendOne gives a lease a full TTL from start, provided that session still holds it at now. The
+// caller must hold mu.
+func (r *ownedTable) extendOne(session leases.ID, ref leases.Ref, start, now clock.Instant) error {
+	entry := r.deadlines.byName[ref.Name]
+
+	l := r.find(ref.Name)
+	if !heldBy(l, session, ref) {
+		return notHeld(ref, r.endRecord(ref))
 	}
-	if moved := start.Add(leases.AddDrift(l.TTL)); w.deadline.Before(moved) {
-		w.deadline = moved
+	if entry == nil || entry.Token != ref.Token { // the grant is applied, but its callback has not run yet
+		return &leases.UnavailableError{Reason: fmt.Sprintf("lease %q is still being granted", ref.Name)}
+	}
+	if l.Broken {
+		return notHeld(ref, leases.EndRecord{Reason: leases.ReasonBroken})
+	}
+	if entry.expiring() || !now.Before(entry.deadline) {
+		return notHeld(ref, leases.EndRecord{Reason: leases.ReasonExpired})
 	}
 
-	w.waited = false
+	// A deadline never moves back, because the holder may rely on the later one.
+	extended := start.Add(leases.AddDrift(l.TTL))
+	if entry.deadline.Before(extended) {
+		entry.deadline = extended
+	}
+
+	entry.waited = false // the first renewal confirms a grant from the queue
 	return nil
 }
 
-func (r *ownedTable) endRecord(h leases.Ref) (e leases.EndRecord) {
-	r.fsm.View(func(table *table.Table) { e, _ = table.Ended(h.Name, h.Token) })
-	return e
+// endRecord returns how a lease ended, as far as the table remembers.
+func (r *ownedTable) endRecord(ref leases.Ref) leases.EndRecord {
+	var end leases.EndRecord
+	r.fsm.View(func(t *table.Table) { end, _ = t.Ended(ref.Name, ref.Token) })
+	return end
 }
 
-// reclaim renews. There is nothing to reclaim, but a holder may have started to reclaim just before
-// the failback.
+// reclaim only renews, because an owned table already has every valid lease. A holder can still send
+// one, if it started to reclaim just before the cluster returned from fallback mode to Raft.
 func (r *ownedTable) reclaim(
 	ctx context.Context, s *session, _ uint32, held []leases.ReclaimRequest,
 ) ([]error, error) {
 	refs := make([]leases.Ref, len(held))
-	for i, c := range held {
-		refs[i] = c.Ref
+	for i, req := range held {
+		refs[i] = req.Ref
 	}
+
 	return r.lessor.replicator.renew(ctx, s.id, refs)
 }

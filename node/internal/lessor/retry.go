@@ -1,48 +1,78 @@
 package lessor
 
 import (
+	"bytes"
+
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/await"
 )
 
-// mismatch rejects a retry whose parameters differ from the original request.
-func (p *pendingAcquire) mismatch(retry *pendingAcquire) error {
+// A client that gets no response to an acquire sends it again with the same attempt, a random ID for
+// that one acquire. The retry must not create a second lease. If the original request is still
+// pending, the retry replaces it (see Lessor.replace). This file handles the other case, in which the
+// attempt was granted and the response was lost.
+
+// checkRetry rejects a retry whose parameters differ from those of the original request.
+func checkRetry(original, retry *leases.AcquireRequest) error {
 	switch {
-	case p.TTL != retry.TTL:
-		return leases.Invalidf("ttl", retry.TTL.String(), "the attempt's original value, %s", p.TTL)
-	case string(p.Attributes) != string(retry.Attributes):
+	case original.TTL != retry.TTL:
+		return leases.Invalidf("ttl", retry.TTL.String(), "the attempt's original value, %s", original.TTL)
+	case !bytes.Equal(original.Attributes, retry.Attributes):
 		return &leases.InvalidError{Field: "attributes", Value: "changed", Want: "the attempt's original value"}
-	case p.Owner != retry.Owner:
-		return leases.Invalidf("owner", retry.Owner.String(), "the attempt's original value, %s", p.Owner)
+	case original.Owner != retry.Owner:
+		return leases.Invalidf("owner", retry.Owner.String(), "the attempt's original value, %s", original.Owner)
 	}
 	return nil
 }
 
-// repeatGrant responds to a retry of a granted attempt with the same token and no extra time (S40).
-// It proposes no op, because an op ordered after a release would be granted ahead of the waiters.
-func (le *Lessor) repeatGrant(c *pendingAcquire, found *leases.Lease) {
-	err := le.replicator.confirmRead(c.session.ctx, c.Name)
-	if err == nil && le.authority != nil && le.authority.WaitToAcknowledge(c.session.ctx) != nil {
-		err = await.Unknown(c.session.ctx)
-	}
+// repeatGrant responds to a retry whose attempt was found to hold a lease. It gets the same token and
+// no extra time, because the client counts the TTL from its first request (S40). repeatGrant blocks,
+// so it runs in its own goroutine.
+//
+// It proposes no op. An acquire op would also return the existing lease, but if it were ordered after
+// a release, it would be granted a new one ahead of the waiters.
+func (le *Lessor) repeatGrant(retry *pendingAcquire, found *leases.Lease) {
+	err := le.confirmGrant(retry)
 
 	le.mu.Lock()
 	defer le.mu.Unlock()
-	l := le.find(c.Name)
-	switch {
-	case err != nil:
-		c.reply(leases.Grant{}, err)
-	case l == nil || l.Token != found.Token: // a later grant may not be safe to acknowledge (A1)
-		c.reply(leases.Grant{}, &leases.UnavailableError{Reason: "the attempt's lease has just ended"})
-	default:
-		granted := &pendingAcquire{
-			AcquireRequest: leases.AcquireRequest{TTL: l.TTL, Owner: l.Owner, Attributes: l.Attributes},
-		}
-		if err := granted.mismatch(c); err != nil {
-			c.reply(leases.Grant{}, err)
-			return
-		}
-		c.reply(le.grant(c, table.Result{Outcome: table.Repeated, Lease: l}), nil)
+
+	current := le.find(retry.Name)
+	if err != nil {
+		retry.fail(err)
+		return
 	}
+
+	// A later lease may have been granted after confirmGrant, and not be safe to acknowledge yet (A1).
+	if current == nil || current.Token != found.Token {
+		retry.fail(&leases.UnavailableError{Reason: "the attempt's lease has just ended"})
+		return
+	}
+
+	original := leases.AcquireRequest{TTL: current.TTL, Owner: current.Owner, Attributes: current.Attributes}
+	if err := checkRetry(&original, &retry.AcquireRequest); err != nil {
+		retry.fail(err)
+		return
+	}
+
+	result := table.Result{Outcome: table.Repeated, Lease: current}
+	retry.reply(le.completeGrant(result, retry.waited), nil)
+}
+
+// confirmGrant waits for what the result of an op would have guaranteed: that this node's view of the
+// name is current (N5), and that the grants committed so far may be acknowledged (A1).
+func (le *Lessor) confirmGrant(retry *pendingAcquire) error {
+	ctx := retry.session.ctx
+	if err := le.replicator.confirmRead(ctx, retry.Name); err != nil {
+		return err
+	}
+
+	if le.authority == nil {
+		return nil
+	}
+	if err := le.authority.WaitToAcknowledge(ctx); err != nil {
+		return await.Unknown(ctx)
+	}
+	return nil
 }

@@ -11,10 +11,14 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 )
 
-// transfer releases a lease and grants it to the chosen waiter, ahead of the queue (W8). If there
-// is no such waiter, it only releases.
-func (le *Lessor) transfer(ctx context.Context, session leases.ID, h leases.Ref, to leases.ID) (bool, error) {
-	if err := le.validateRef(h); err != nil {
+// A transfer lets a holder choose which waiter gets its lease next, for example its replacement in a
+// deploy. One op ends the lease and grants the name to that waiter, the successor, with a new token.
+// The name is never free in between, so nobody else can take it (W8).
+
+// transfer releases session's lease and grants the name to the waiter with the ID to, ahead of the
+// queue. If that is not possible, it only releases. It reports whether the waiter got the name.
+func (le *Lessor) transfer(ctx context.Context, session leases.ID, ref leases.Ref, to leases.ID) (bool, error) {
+	if err := le.validateRef(ref); err != nil {
 		return false, err
 	}
 	if to.IsZero() {
@@ -22,61 +26,75 @@ func (le *Lessor) transfer(ctx context.Context, session leases.ID, h leases.Ref,
 	}
 
 	callback, wait := await.Result()
-	if !le.proposeTransfer(session, h, to, callback) {
-		return false, le.release(ctx, session, h)
+	proposed := le.proposeTransfer(session, ref, to, callback)
+	if !proposed {
+		return false, le.release(ctx, session, ref)
 	}
 
-	r, err := wait(ctx)
-	if err == nil && r.Outcome == table.Transferred {
+	result, err := wait(ctx)
+	if err == nil && result.Outcome == table.Transferred {
 		return true, nil
 	}
-	return false, releaseError(h, r, err)
+
+	// An op that could not grant the name acts as a release.
+	return false, releaseError(ref, result, err)
 }
 
-// proposeTransfer proposes a transfer and returns true if the waiter is queued. The successor
-// leaves the queue while the op is in flight. callback runs with mu held.
-func (le *Lessor) proposeTransfer(session leases.ID, h leases.Ref, to leases.ID, callback fsm.Callback) bool {
+// proposeTransfer proposes a transfer if it looks possible, and reports whether it did. If so,
+// callback gets the result, with mu held.
+func (le *Lessor) proposeTransfer(session leases.ID, ref leases.Ref, to leases.ID, callback fsm.Callback) bool {
 	le.mu.Lock()
 	defer le.mu.Unlock()
-	q := le.queues[h.Name]
-	l := le.find(h.Name)
-	if q == nil || q.proposed != nil || l == nil || l.Token != h.Token || l.Session != session {
+
+	q := le.queues[ref.Name]
+	held := le.find(ref.Name)
+	if q == nil || q.proposed != nil {
+		return false // nobody waits, or another grant of the name is in flight
+	}
+	if !heldBy(held, session, ref) {
 		return false // a delayed duplicate must not disturb the queue
 	}
 
-	i := slices.IndexFunc(q.waiting, func(c *pendingAcquire) bool { return c.id == to })
+	i := slices.IndexFunc(q.waiting, func(waiter *pendingAcquire) bool { return waiter.waiterID == to })
 	if i < 0 {
 		return false
 	}
 
+	// The successor becomes the queue's request in flight, so no other waiter is proposed meanwhile.
 	successor := le.removeAt(q, i)
 	q.proposed = successor
+
+	// The op has the successor's request, but its session and token name the lease to end.
 	op := successor.op(table.KindTransfer)
 	op.Session = session
+	op.Token = ref.Token
 	op.Successor = successor.session.id
-	op.Token = h.Token
-	le.proposeGrant(op, func(r table.Result, err error) {
-		le.finishTransfer(q, r, err)
-		callback(r, err)
+
+	le.proposeGrant(op, func(result table.Result, err error) {
+		le.finishTransfer(q, result, err)
+		callback(result, err)
 	})
 	return true
 }
 
-// finishTransfer handles the result of a transfer. If it failed, the successor regains its
-// position. The caller must hold mu.
-func (le *Lessor) finishTransfer(q *waitQueue, r table.Result, err error) {
+// finishTransfer handles the result of a transfer for the successor. If it was certainly not granted
+// the name and still wants it, it regains its position. The caller must hold mu.
+func (le *Lessor) finishTransfer(q *waitQueue, result table.Result, err error) {
 	successor := q.proposed
 	q.proposed = nil
+
+	transferred := err == nil && result.Outcome == table.Transferred
+
 	switch {
-	case err == nil && r.Outcome == table.Transferred:
+	case transferred:
 		le.counts.ended[leases.ReasonTransferred].Add(1)
-		successor.reply(le.grant(successor, r), nil)
-	case errors.Is(err, leases.ErrUnknownOutcome):
-		successor.reply(leases.Grant{}, err)
+		successor.reply(le.completeGrant(result, successor.waited), nil)
+	case errors.Is(err, leases.ErrUnknownOutcome): // it may hold the lease, which its retry will show
+		successor.fail(err)
 	case le.withdrawnError(successor) != nil:
-		successor.reply(leases.Grant{}, le.withdrawnError(successor))
-	case successor.Wait == 0: // its wait ended in the meantime
-		successor.reply(leases.Grant{}, &leases.UnavailableError{Reason: "the lease transfer failed"})
+		successor.fail(le.withdrawnError(successor))
+	case !successor.mayWait(): // its wait ended in the meantime
+		successor.fail(&leases.UnavailableError{Reason: "the lease transfer failed"})
 	default:
 		le.insert(q, successor)
 	}

@@ -12,23 +12,30 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// In fallback mode each node has its own queues, and the node that ends a lease finds the name free
-// first. A node whose waiters were overtaken therefore appends a turn to a register next to the shard,
-// and the others leave the name to the node with the first turn. This needs no link between the nodes.
-// Turns only delay acquires, so safety does not depend on them.
+// In fallback mode, every node grants leases by writing to the arbiter's shards, and each has its own
+// wait queues. The node that ends a lease finds the name free first, so its waiters could overtake
+// those at other nodes forever.
+//
+// A node whose waiters were overtaken therefore appends a turn to a list, and the others leave the
+// name to the node with the first turn. Each shard has one list, in a register of its own in the
+// arbiter, so this needs no link between the nodes. Turns only delay acquires, so safety does not
+// depend on them.
 
 const (
 	// turnTimeout is how long a free name is left to another node. That node polls at least every 2 s.
 	turnTimeout = 4 * time.Second
-	// The pause between updates of a list is short after a change, because a name stays free until the next node
-	// sees that a turn is over. It doubles while the list stays the same.
+
+	// The pause between updates of a list is short after a change, because a name stays free until the
+	// next node sees that a turn is over. It doubles while the list stays the same.
 	minTurnPause = 10 * time.Millisecond
 	maxTurnPause = 250 * time.Millisecond
+
 	// maxTurns limits a list. The oldest turns are dropped, because their nodes may be gone.
 	maxTurns = 256
 )
 
-// turn is a place in line for the requests that waited at one node when it was added.
+// turn is a place in line for the requests that waited for a name at one node when it was added. A
+// register holds a JSON array of turns, oldest first.
 type turn struct {
 	Name    string `json:"name"`
 	Epoch   uint32 `json:"epoch"`
@@ -36,19 +43,24 @@ type turn struct {
 	Through uint64 `json:"through"` // sequence number of the last of those requests
 }
 
-// turnList is one node's view of the turns in a shard. Lessor.mu guards it.
+// turnList is one node's view of the turns in a shard. The lessor cannot wait for the arbiter while
+// it holds its lock. So it decides from this cached copy and notes the changes that it wants, and
+// updateLoop reads and writes the register in the background.
+//
+// Lessor.mu guards the fields that change. Methods without a context need it to be held.
 type turnList struct {
-	r   *fallbackReplicator
-	key string
+	replicator *fallbackReplicator
+	key        string // of the register
 
 	turns   []turn                 // as last read or written
 	wanted  map[string]bool        // names for which this node needs a turn
 	offered map[turn]clock.Instant // since when the name has been left free for each turn
-	missed  map[turn]bool          // turns that timed out
-	lastEnd clock.Instant          // when a lease in the shard was last seen to end
-	pause   time.Duration          // follows the next update
+	missed  map[turn]bool          // other nodes' turns that timed out, and are to be removed
+	lastEnd clock.Instant          // when a lease in the shard was last seen to end; 0 if never
 
-	updating, outdated bool // updateLoop is running; it must update again
+	updating bool          // updateLoop is running
+	outdated bool          // an update was requested after the latest one began
+	pause    time.Duration // follows the next update
 }
 
 // turnsFor returns the list for name's shard. The caller must hold mu.
@@ -56,22 +68,28 @@ func (r *fallbackReplicator) turnsFor(name string) *turnList {
 	shard := r.config.Shards.Of(name)
 	if r.turns[shard] == nil {
 		r.turns[shard] = &turnList{
-			r: r, key: r.config.TurnsKey(shard), pause: maxTurnPause,
-			wanted: map[string]bool{}, offered: map[turn]clock.Instant{}, missed: map[turn]bool{},
+			replicator: r,
+			key:        r.config.TurnsKey(shard),
+			wanted:     map[string]bool{},
+			offered:    map[turn]clock.Instant{},
+			missed:     map[turn]bool{},
+			pause:      maxTurnPause,
 		}
 	}
 	return r.turns[shard]
 }
 
-// mustYield reports whether a name that is free here must be left to another node.
-func (l *turnList) mustYield(name string) bool {
-	i := slices.IndexFunc(l.turns, func(t turn) bool { return t.Name == name && !l.over(t) })
-	if i < 0 || l.turns[i].Lessor == l.r.id {
+// yield reports whether a name that is free here must be left to another node. If so, it requests a
+// turn for this node's waiters.
+func (l *turnList) yield(name string) bool {
+	i := slices.IndexFunc(l.turns, func(t turn) bool { return t.Name == name && !l.isOver(t) })
+	if i < 0 || l.isOwn(l.turns[i]) {
 		return false
 	}
 
+	// The other node may be gone, so its turn times out if the name stays free.
 	first := l.turns[i]
-	now := l.r.config.Clock.Now()
+	now := l.replicator.config.Clock.Now()
 	if since, ok := l.offered[first]; !ok {
 		l.offered[first] = now
 	} else if now.Sub(since) >= turnTimeout {
@@ -82,18 +100,23 @@ func (l *turnList) mustYield(name string) bool {
 	return true
 }
 
-// over reports whether t no longer holds a place.
-func (l *turnList) over(t turn) bool {
-	if t.Lessor != l.r.id {
-		return l.missed[t] || t.Epoch < l.r.epoch.Epoch
+// isOwn reports whether this node added t.
+func (l *turnList) isOwn(t turn) bool { return t.Lessor == l.replicator.id }
+
+// isOver reports whether t no longer holds a place.
+func (l *turnList) isOver(t turn) bool {
+	if !l.isOwn(t) {
+		return l.missed[t] || t.Epoch < l.replicator.epochConfig.Epoch
 	}
-	first, _ := l.r.lessor.queues[t.Name].seqRange()
-	return first == 0 || first > t.Through
+
+	// This node's turn is over once the requests for which it was added have left the queue.
+	first, _, ok := l.replicator.lessor.queues[t.Name].seqRange()
+	return !ok || first > t.Through
 }
 
-// has reports whether one of the turns for name is this node's.
-func (l *turnList) has(turns []turn, name string) bool {
-	return slices.ContainsFunc(turns, func(t turn) bool { return t.Name == name && t.Lessor == l.r.id })
+// hasOwn reports whether one of the turns for name is this node's.
+func (l *turnList) hasOwn(turns []turn, name string) bool {
+	return slices.ContainsFunc(turns, func(t turn) bool { return t.Name == name && l.isOwn(t) })
 }
 
 // want requests a turn for the waiters of name.
@@ -102,47 +125,77 @@ func (l *turnList) want(name string) {
 	l.refresh()
 }
 
-// ended records the end of a lease. A turn cannot time out while its name was held.
+// waitersLeft is called when the last waiter for name leaves the queue. This node's turn may then be
+// over, and should not keep the other nodes waiting.
+func (l *turnList) waitersLeft(name string) {
+	if l.wanted[name] || l.hasOwn(l.turns, name) {
+		l.refresh()
+	}
+}
+
+// ended records the end of a lease. It restarts the timeouts of the name's turns, because their nodes
+// could not use them while the name was held.
 func (l *turnList) ended(name string) {
-	l.lastEnd = l.r.config.Clock.Now()
+	l.lastEnd = l.replicator.config.Clock.Now()
 	maps.DeleteFunc(l.offered, func(t turn, _ clock.Instant) bool { return t.Name == name })
 }
 
 // granted refreshes the list if the grant used a turn, or came so soon after an end that it may have
 // overtaken a waiter. Other grants cost no request.
 func (l *turnList) granted(name string) {
-	if l.has(l.turns, name) || l.lastEnd != 0 && l.r.config.Clock.Now().Sub(l.lastEnd) < turnTimeout {
+	if l.hasOwn(l.turns, name) || l.leaseEndedRecently() {
 		l.refresh()
 	}
+}
+
+func (l *turnList) leaseEndedRecently() bool {
+	return l.lastEnd != 0 && l.replicator.config.Clock.Now().Sub(l.lastEnd) < turnTimeout
 }
 
 // refresh updates the list in the background.
 func (l *turnList) refresh() {
 	l.outdated = true
+
 	if !l.updating {
 		l.updating = true
-		l.r.replicator.Go(l.updateLoop)
+		l.replicator.driver.Go(l.updateLoop)
 	}
 }
 
+// updateLoop updates the list until no further update is needed, or ctx ends.
 func (l *turnList) updateLoop(ctx context.Context) {
-	le := l.r.lessor
-	for again := true; again && l.r.replicator.AwaitBackground(ctx) == nil; {
+	le := l.replicator.lessor
+	for {
+		// If the arbiter is congested, the work that clients depend on goes first.
+		if err := l.replicator.driver.AwaitBackground(ctx); err != nil {
+			return
+		}
+
 		le.mu.Lock()
 		l.outdated = false
 		le.mu.Unlock()
-		err := l.update(ctx) // after other errors, the next grant refreshes the list again
-		stopped := l.wait(ctx) != nil
+
+		// Only a write that lost a race is retried. After other errors, a later refresh tries again.
+		updateErr := l.update(ctx)
+		conflict := errors.Is(updateErr, arbiter.ErrConflict)
+
+		waitErr := l.wait(ctx)
+
 		le.mu.Lock()
-		again = !stopped && (l.outdated || errors.Is(err, arbiter.ErrConflict))
+		needed := l.outdated || conflict
+		again := needed && waitErr == nil
 		l.updating = again
 		le.mu.Unlock()
+
+		if !again {
+			return
+		}
 	}
 }
 
-// wait pauses after an update. The caller must not hold mu.
+// wait pauses after an update, and doubles the next pause. The caller must not hold mu.
 func (l *turnList) wait(ctx context.Context) error {
-	le := l.r.lessor
+	le := l.replicator.lessor
 
 	le.mu.Lock()
 	until := le.cfg.Clock.Now().Add(l.pause)
@@ -156,35 +209,40 @@ func (l *turnList) wait(ctx context.Context) error {
 func (l *turnList) update(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, turnTimeout)
 	defer cancel()
-	cfg := &l.r.config
-	mu := &l.r.lessor.mu
-	reg, err := cfg.Store.Load(ctx, l.key)
+
+	cfg := &l.replicator.config
+	le := l.replicator.lessor
+
+	register, err := cfg.Store.Load(ctx, l.key)
 	if err != nil {
 		return err
 	}
 
 	var found []turn
-	if json.Unmarshal(reg.Data, &found) != nil {
+	if err := json.Unmarshal(register.Data, &found); err != nil {
 		found = nil // the register is new or damaged
 	}
 
-	mu.Lock()
+	le.mu.Lock()
+	l.record(found)
 	next := l.edit(found)
-	mu.Unlock()
+	le.mu.Unlock()
+
 	if slices.Equal(next, found) {
 		return nil
 	}
 
-	data, _ := json.Marshal(next)
+	data, _ := json.Marshal(next) // cannot fail for strings and integers
 	write := arbiter.Write{Nonce: arbiter.NewNonce(), By: cfg.By, Data: data}
-	if err := cfg.Store.CompareAndSwap(ctx, l.key, reg.Version, write); err != nil {
+	if err := cfg.Store.CompareAndSwap(ctx, l.key, register.Version, write); err != nil {
 		return err
 	}
 
-	mu.Lock()
-	defer mu.Unlock()
+	le.mu.Lock()
+	defer le.mu.Unlock()
+
 	l.record(next)
-	maps.DeleteFunc(l.wanted, func(name string, _ bool) bool { return l.has(next, name) })
+	maps.DeleteFunc(l.wanted, func(name string, _ bool) bool { return l.hasOwn(next, name) })
 	return nil
 }
 
@@ -199,16 +257,22 @@ func (l *turnList) record(turns []turn) {
 	maps.DeleteFunc(l.missed, func(t turn, _ bool) bool { return !slices.Contains(turns, t) })
 }
 
-// edit records the turns that were read, and returns what the register should hold.
+// edit returns what the register should hold: the turns that were found and are not over, followed by
+// those that this node wants. A name stays in wanted until its turn is stored or no longer needed.
 func (l *turnList) edit(found []turn) []turn {
-	l.record(found)
-	next := slices.DeleteFunc(slices.Clone(found), l.over)
+	r := l.replicator
+	next := slices.DeleteFunc(slices.Clone(found), l.isOver)
+
 	for name := range l.wanted {
-		if _, last := l.r.lessor.queues[name].seqRange(); last == 0 || l.has(next, name) {
+		_, last, hasRequests := r.lessor.queues[name].seqRange()
+		if !hasRequests || l.hasOwn(next, name) {
 			delete(l.wanted, name)
-		} else {
-			next = append(next, turn{Name: name, Epoch: l.r.epoch.Epoch, Lessor: l.r.id, Through: last})
+			continue
 		}
+
+		next = append(next, turn{Name: name, Epoch: r.epochConfig.Epoch, Lessor: r.id, Through: last})
 	}
-	return next[max(0, len(next)-maxTurns):]
+
+	excess := max(0, len(next)-maxTurns)
+	return next[excess:]
 }

@@ -1,7 +1,6 @@
 package lessor
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -11,48 +10,81 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// withdraw cancels an attempt. Its op is ordered after any grant in flight. Delayed duplicates of
-// the acquire are rejected for withdrawalRetention.
+// A client that gives up on an acquire may not know whether it was granted. It then withdraws the
+// attempt, the random ID of that acquire, so that an unused lease does not block the name for a
+// TTL. The acquire can be at any stage, so a withdrawal does three things: it removes the waiter, it
+// proposes an op that releases any lease of the attempt, and it remembers the attempt in case a
+// delayed copy of the acquire is still to arrive.
+
+// withdraw cancels an attempt. Its op is ordered after any grant in flight.
 func (le *Lessor) withdraw(ctx context.Context, session leases.ID, name string, attempt leases.ID) error {
-	if err := cmp.Or(leases.ValidateName(name), le.checkDomain(name)); err != nil {
+	if err := leases.ValidateName(name); err != nil {
+		return err
+	}
+	if err := le.checkDomain(name); err != nil {
 		return err
 	}
 	if attempt.IsZero() {
 		return &leases.InvalidError{Field: "attempt", Value: "none", Want: "16 random bytes"}
 	}
 
-	le.mu.Lock()
-	le.withdrawn.add(attemptKey{session, attempt}, le.cfg.Clock.Now())
-	if q := le.queues[name]; q != nil {
-		if c := q.find(session, attempt); c != nil && le.drop(q, c) {
-			c.reply(leases.Grant{}, &leases.NotHeldError{Name: name, Reason: leases.ReasonWithdrawn})
-		}
-	}
+	le.withdrawLocally(name, attemptKey{session, attempt})
 
-	le.mu.Unlock()
-	_, err := le.proposeAndWait(ctx, table.Op{Kind: table.KindWithdraw, Name: name, Session: session, Attempt: attempt})
+	op := table.Op{Kind: table.KindWithdraw, Name: name, Session: session, Attempt: attempt}
+	_, err := le.proposeAndWait(ctx, op)
 	if errors.Is(err, leases.ErrGrace) {
-		return nil // the attempt holds nothing, and its client will not reclaim it
+		// After a takeover the table has no lease for the attempt, and its client will not reclaim one.
+		return nil
 	}
 	return err
 }
 
-// withdrawnError returns an error if c's attempt was withdrawn. The caller must hold mu.
-func (le *Lessor) withdrawnError(c *pendingAcquire) error {
-	if !le.withdrawn.has(c.key(), le.cfg.Clock) {
-		return nil
+// withdrawLocally remembers that an attempt is withdrawn, and fails its request if that is waiting. A
+// request in flight gets the result of its op, but is not queued again.
+func (le *Lessor) withdrawLocally(name string, key attemptKey) {
+	le.mu.Lock()
+	defer le.mu.Unlock()
+
+	le.withdrawn.add(key, le.cfg.Clock.Now())
+
+	q := le.queues[name]
+	if q == nil {
+		return
 	}
-	return &leases.NotHeldError{Name: c.Name, Reason: leases.ReasonWithdrawn}
+
+	pending := q.find(key)
+	if pending == nil {
+		return
+	}
+
+	removed := le.removeWaiter(q, pending)
+	if removed {
+		pending.fail(attemptWithdrawn(name))
+	}
 }
 
-// attemptKey includes the session, because attempt IDs are public and only their own session may
-// withdraw them.
+// withdrawnError returns an error if a request's attempt was withdrawn. The caller must hold mu.
+func (le *Lessor) withdrawnError(pending *pendingAcquire) error {
+	if !le.withdrawn.has(pending.key(), le.cfg.Clock) {
+		return nil
+	}
+	return attemptWithdrawn(pending.Name)
+}
+
+// attemptWithdrawn returns the error for an acquire of name whose attempt was withdrawn.
+func attemptWithdrawn(name string) error {
+	return &leases.NotHeldError{Name: name, Reason: leases.ReasonWithdrawn}
+}
+
+// attemptKey identifies an attempt. It includes the session, because attempt IDs are public and only
+// their own session may withdraw them.
 type attemptKey struct{ session, attempt leases.ID }
 
-// withdrawals remembers recently withdrawn attempts. Lessor.mu guards it.
+// withdrawals remembers recently withdrawn attempts. Forgetting one is safe: a late acquire then gets
+// a lease that nobody renews, and that expires (V10). Lessor.mu guards it.
 type withdrawals struct {
-	at    map[attemptKey]clock.Instant
-	order []attemptKey // oldest first
+	at    map[attemptKey]clock.Instant // when each attempt was last withdrawn
+	order []attemptKey                 // the keys of at, in order of their first withdrawal
 }
 
 const (
@@ -62,19 +94,30 @@ const (
 
 func newWithdrawals() withdrawals { return withdrawals{at: map[attemptKey]clock.Instant{}} }
 
-func (w *withdrawals) add(attempt attemptKey, now clock.Instant) {
-	if _, ok := w.at[attempt]; !ok {
-		w.order = append(w.order, attempt)
+// add remembers an attempt, and forgets the oldest ones if they are too old or too many.
+func (w *withdrawals) add(key attemptKey, now clock.Instant) {
+	if _, ok := w.at[key]; !ok {
+		w.order = append(w.order, key)
 	}
-	w.at[attempt] = now
-	for len(w.order) > maxWithdrawals || now.Sub(w.at[w.order[0]]) > withdrawalRetention {
-		delete(w.at, w.order[0])
+	w.at[key] = now
+
+	// order never becomes empty, because key has just been withdrawn and is not too old.
+	for {
+		oldest := w.order[0]
+		tooMany := len(w.order) > maxWithdrawals
+		tooOld := now.Sub(w.at[oldest]) > withdrawalRetention
+		if !tooMany && !tooOld {
+			return
+		}
+
+		delete(w.at, oldest)
 		w.order = w.order[1:]
 	}
 }
 
-// has runs for every acquire, so it reads the clock only on a hit.
-func (w *withdrawals) has(attempt attemptKey, c clock.Clock) bool {
-	at, ok := w.at[attempt]
-	return ok && c.Now().Sub(at) <= withdrawalRetention
+// has reports whether an attempt was withdrawn within withdrawalRetention. It runs for every acquire
+// that enters a queue, so it reads the clock only if it finds the attempt.
+func (w *withdrawals) has(key attemptKey, clk clock.Clock) bool {
+	at, ok := w.at[key]
+	return ok && clk.Now().Sub(at) <= withdrawalRetention
 }

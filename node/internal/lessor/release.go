@@ -1,0 +1,61 @@
+package lessor
+
+import (
+	"context"
+	"errors"
+
+	"github.com/coordd/coordd/internal/protocol/table"
+	"github.com/coordd/coordd/leases"
+)
+
+// A release ends a lease at its holder's request. It is one op, which applies only if the lease
+// still has the holder's session and token, so a delayed duplicate cannot end a later lease. Once
+// the op is applied, the replicator calls Lessor.ended, which offers the name to the first waiter.
+
+// release ends session's lease and waits for the result.
+func (le *Lessor) release(ctx context.Context, session leases.ID, ref leases.Ref) error {
+	if err := le.validateRef(ref); err != nil {
+		return err
+	}
+
+	result, err := le.proposeAndWait(ctx, releaseOp(session, ref))
+	return releaseError(ref, result, err)
+}
+
+// startRelease is a non-blocking release of a validated ref. If it returns nil, req gets a response
+// no later than the end of its session.
+func (le *Lessor) startRelease(req *request, ref leases.Ref) error {
+	le.mu.Lock()
+	defer le.mu.Unlock()
+
+	if err := le.admit(req, nil); err != nil {
+		return err
+	}
+
+	le.propose(releaseOp(req.session.id, ref), func(result table.Result, err error) {
+		req.reply(leases.Grant{}, releaseError(ref, result, err))
+	})
+	le.advanceEarly(req.session.id, ref)
+	return nil
+}
+
+func releaseOp(session leases.ID, ref leases.Ref) table.Op {
+	return table.Op{Kind: table.KindRelease, Name: ref.Name, Session: session, Token: ref.Token}
+}
+
+// releaseError converts the result of a release to an error, which is nil for a success.
+func releaseError(ref leases.Ref, result table.Result, err error) error {
+	// During the grace period after a takeover, a lease may be unknown until its holder reclaims it.
+	// This holder never will, so the lease is as good as released.
+	if errors.Is(err, leases.ErrGrace) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+
+	if result.Outcome != table.Freed {
+		return notHeld(ref, result.End)
+	}
+	return nil
+}
