@@ -2,7 +2,6 @@ package fallback
 
 import (
 	"fmt"
-	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
@@ -11,71 +10,94 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// batch expires overdue leases, applies as many queued ops as fit in one write and returns that
-// write. If nothing changed, it responds to the ops whose results are confirmed and returns nil.
+// This file turns a Shard's queued ops into one write of its register. It applies them to a copy of
+// the cached shard, and adds the checks that the lease table itself does not make: the limit on
+// TTLs (the ceiling), quotas and the grace period.
+//
+// The grace period follows a takeover from Raft. Valid leases may then be missing from the shard
+// until their holders reclaim them, so no lease is granted, and a missing one does not count as
+// ended. A shard that accepts no more reclaims is called closed.
+
+// batch expires overdue leases, applies as many queued ops as fit in one write, and starts and
+// returns that write. If nothing changed, it responds to the ops whose results are confirmed and
+// returns nil.
 func (s *Shard) batch(now clock.Instant) Action {
+	// Nothing can be applied to an unreadable register. Later ops wait for another read.
 	if s.decodeErr != nil {
-		for _, req := range s.dequeueBefore(s.confirmed) {
+		for _, req := range s.dequeueBefore(s.confirmedBy) {
 			req.reject(s.decodeErr)
 		}
 		return nil
 	}
 
-	n := min(len(s.queue), maxBatch)
+	// Halve the batch until the result fits in the register.
+	count := min(len(s.queue), maxBatch)
 	for {
-		t, changed := s.apply(s.queue[:n], now)
+		t, changed := s.apply(s.queue[:count], now)
 		if !changed {
-			s.respondConfirmed(n)
+			s.respondConfirmed(count)
 			return nil
 		}
+
 		data := table.EncodeShard(t.Shard())
-		switch {
-		case len(data) <= arbiter.MaxData || n == 0:
-			requests := s.queue[:n:n]
-			s.queue = s.queue[n:]
-			nonce := s.nonce()
-			s.begin(pendingAction{from: s.version, nonce: nonce, requests: requests, table: t})
-			return Swap{From: s.version, Write: arbiter.Write{Nonce: nonce, Data: data}}
-		case n > 1:
-			n /= 2
-		default:
-			// Only reclaims get here, because grants have a much lower limit.
-			s.queue[0].reject(&leases.ExhaustedError{
-				Resource: fmt.Sprintf("encoded bytes in shard %d", s.index), Limit: arbiter.MaxData,
-			})
-			s.queue = s.queue[1:]
-			n = min(len(s.queue), 1) // the next op probably does not fit either
+		onlyExpiries := count == 0
+		if len(data) <= arbiter.MaxData || onlyExpiries {
+			return s.swap(count, t, data)
 		}
+		if count > 1 {
+			count /= 2
+			continue
+		}
+
+		// The first op does not fit even alone. It is a reclaim, because grants have a much lower
+		// limit. The next op probably does not fit either, so try that alone too.
+		s.queue[0].reject(shardFull(s.index))
+		s.queue = s.queue[1:]
+		count = min(len(s.queue), 1)
 	}
 }
 
-// respondConfirmed responds to those of the first n requests that arrived before the last read
-// started. Their ops must have changed nothing. A read from the grace period does not count once
-// the period has ended, because a missing lease may have been reclaimed since (S56).
-func (s *Shard) respondConfirmed(n int) {
-	if s.rules.On(rules.ReadAfterGrace) && s.confirmed <= s.lastGraceAction {
+// swap starts the write of the first count queued ops. t is the resulting table, encoded in data.
+func (s *Shard) swap(count int, t *table.Table, data []byte) Action {
+	requests := s.queue[:count:count] // an append must not overwrite the rest of the queue
+	s.queue = s.queue[count:]
+
+	nonce := s.nonce()
+	s.begin(pendingAction{from: s.version, nonce: nonce, requests: requests, table: t})
+	return Swap{From: s.version, Write: arbiter.Write{Nonce: nonce, Data: data}}
+}
+
+// respondConfirmed responds to those of the first count ops that arrived before the last read
+// started. The ops must have changed nothing.
+func (s *Shard) respondConfirmed(count int) {
+	// A read from the grace period does not count once the period has ended, because a lease that
+	// was missing may have been reclaimed since (S56).
+	if s.rules.On(rules.ReadAfterGrace) && s.confirmedBy <= s.lastGraceAction {
 		return
 	}
 
-	var served, left []*request
+	var confirmed, left []*request
 	for i, req := range s.queue {
-		if i < n && req.after < s.confirmed {
-			served = append(served, req)
+		if i < count && req.arrivedAfter < s.confirmedBy {
+			confirmed = append(confirmed, req)
 		} else {
 			left = append(left, req)
 		}
 	}
 
 	s.queue = left
-	for _, req := range served {
+	for _, req := range confirmed {
 		req.respond()
 	}
 }
 
-// apply applies the requests to a copy of the cached shard, moved to the current epoch.
+// apply applies expiries and then the requests to a copy of the cached shard. It stores the
+// tentative outcome in each request.
 func (s *Shard) apply(requests []*request, now clock.Instant) (t *table.Table, changed bool) {
-	t = table.OpenShard(s.rules, s.view, s.index, s.shards, uint64(s.version)+1)
+	stamp := uint64(s.version) + 1 // the version that the write will create
+	t = table.OpenShard(s.rules, s.view, s.index, s.shards, stamp)
 	s.expire(t, now)
+
 	for _, req := range requests {
 		before := t.Revision()
 		req.result, req.err = s.applyOp(t, req.op, now)
@@ -84,9 +106,10 @@ func (s *Shard) apply(requests []*request, now clock.Instant) (t *table.Table, c
 	return t, t.Revision() != 0
 }
 
-// applyOp applies one op and enforces the grace period, TTL ceiling and quota, which the table does not.
+// applyOp applies one op, and enforces the grace period, the TTL ceiling and the op's quota.
 func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.Result, error) {
-	l, held := t.Get(op.Name)
+	current, held := t.Get(op.Name)
+
 	switch op.Kind {
 	case table.KindReclaim:
 		return s.reclaim(t, op, now)
@@ -96,37 +119,65 @@ func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.R
 		}
 	case table.KindTransfer:
 		// If the successor cannot be granted the lease, only release it (W8, S49).
-		blocked := s.rules.On(rules.TransferInGrace) && s.inGrace()
-		if blocked || op.TTL > s.cfg.Ceiling || op.CheckQuota(s.shards, t.Costs()) != nil {
+		if !s.mayGrantSuccessor(t, op) {
 			op = table.Op{Kind: table.KindRelease, Name: op.Name, Session: op.Session, Token: op.Token}
 		}
 	}
 
 	op.Epoch = t.Epoch()
-	r := t.Apply(op)
-	// A missing lease may still be reclaimed, so its absence is not final.
-	if r.Outcome == table.Absent && s.reclaimable(op) &&
-		(!held || op.Kind == table.KindWithdraw || l.Token < op.Token) {
-		return r, s.graceError(now)
+	result := t.Apply(op)
+	if result.Outcome != table.Absent || !s.reclaimable(op) {
+		return result, nil
 	}
-	return r, nil
+
+	// The op's lease is missing, but that is not final if a reclaim could still restore it. A
+	// reclaim needs a free name, or replaces a lease with a lower token. A withdrawal names its
+	// lease by attempt, so there is no token to compare.
+	mayBeRestored := !held || op.Kind == table.KindWithdraw || current.Token < op.Token
+	if mayBeRestored {
+		return result, s.graceError(now)
+	}
+	return result, nil
 }
 
+// inGrace reports whether the grace period forbids new grants.
 func (s *Shard) inGrace() bool { return s.rules.On(rules.Grace) && !s.cfg.GraceDone }
 
-// checkGrant returns an error if an acquire or a delegation must not reach the table.
+// mayGrantSuccessor reports whether a transfer may grant the lease to its next holder.
+func (s *Shard) mayGrantSuccessor(t *table.Table, op table.Op) bool {
+	if s.rules.On(rules.TransferInGrace) && s.inGrace() {
+		return false
+	}
+	if op.TTL > s.cfg.Ceiling {
+		return false
+	}
+	return op.CheckQuota(s.shards, t.Costs()) == nil
+}
+
+// checkGrant returns an error if an acquire or a delegation must not reach the table. A delegation
+// is the lease that a member takes on a domain of names. If it has a token, it replaces the
+// delegation with that token.
 func (s *Shard) checkGrant(t *table.Table, op table.Op, now clock.Instant) error {
-	l, held := t.Get(op.Name)
 	replaces := op.Kind == table.KindDelegate && op.Token != 0
-	switch {
-	case held && (!replaces || l.Session == op.Session): // the table rejects it or recognizes a retry
-	case s.inGrace() && !replaces:
+
+	// If the name is held, the table rejects the op or recognizes a retry, and grants nothing new.
+	// The exception is a replacement by another session.
+	if current, held := t.Get(op.Name); held {
+		if !replaces || current.Session == op.Session {
+			return nil
+		}
+	}
+
+	// A replacement is a new grant too (D5).
+	newGrant := !replaces || s.rules.On(rules.ReplaceInGrace)
+	if newGrant && s.inGrace() {
 		return s.graceError(now)
-	case s.rules.On(rules.ReplaceInGrace) && s.inGrace(): // a replacement is a new grant (D5)
-		return s.graceError(now)
-	case op.TTL > s.cfg.Ceiling:
+	}
+
+	if op.TTL > s.cfg.Ceiling {
 		return s.cfg.CeilingError(op.TTL)
-	case op.Kind == table.KindAcquire:
+	}
+	if op.Kind == table.KindAcquire {
 		return op.CheckQuota(s.shards, t.Costs())
 	}
 	return nil
@@ -137,46 +188,50 @@ func (s *Shard) reclaimable(op table.Op) bool {
 	return !s.cfg.GraceDone && !s.view.Closed && op.Token.Epoch() < s.cfg.Epoch
 }
 
-// reclaim applies a reclaim op. If a successful reclaim is retried after the shard has closed, it
-// counts as a renewal so that the holder keeps its lease (S57).
+// reclaim applies a reclaim op.
 func (s *Shard) reclaim(t *table.Table, op table.Op, now clock.Instant) (table.Result, error) {
 	if s.rules.On(rules.ReclaimCeiling) && op.TTL > s.cfg.Ceiling {
 		return table.Result{}, s.cfg.CeilingError(op.TTL)
 	}
-	// Valid leases fit in the shard. Beyond that, a rule could keep others out with the proofs of ended ones.
+
+	// All valid leases fit in the shard, so reclaims normally ignore quotas. If it is overfull, a
+	// client may be reclaiming ended leases with their old proofs. That must not keep others out.
 	if _, held := t.Get(op.Name); !held && t.Fill()[0] > s.shards.Bytes {
 		if err := op.CheckQuota(s.shards, t.Costs()); err != nil {
 			return table.Result{}, err
 		}
 	}
 
-	r := t.Apply(op)
-	switch {
-	case r.Outcome == table.StaleEpoch && op.Epoch > t.Epoch():
-		return r, &leases.UnavailableError{
-			Reason: fmt.Sprintf("this node is in epoch %d and has not seen epoch %d yet", t.Epoch(), op.Epoch),
+	result := t.Apply(op)
+
+	// Either this node or the client has missed an epoch. The grace error tells the client the
+	// current one.
+	if result.Outcome == table.StaleEpoch {
+		if op.Epoch > t.Epoch() {
+			reason := fmt.Sprintf("this node is in epoch %d and has not seen epoch %d yet", t.Epoch(), op.Epoch)
+			return result, &leases.UnavailableError{Reason: reason}
 		}
-	case r.Outcome == table.StaleEpoch:
-		return r, s.graceError(now)
-	case s.rules.On(rules.ReclaimAgain) && r.Outcome == table.Closed:
-		if l, held := t.Get(op.Name); held && l.Token == op.Token && l.Session == op.Session {
-			op.Kind, op.Epoch = table.KindRenew, t.Epoch()
+		return result, s.graceError(now)
+	}
+
+	// If a successful reclaim is retried after the shard has closed, it counts as a renewal, so
+	// that the holder keeps its lease (S57).
+	if s.rules.On(rules.ReclaimAgain) && result.Outcome == table.Closed {
+		current, held := t.Get(op.Name)
+		if held && current.Token == op.Token && current.Session == op.Session {
+			op.Kind = table.KindRenew
+			op.Epoch = t.Epoch()
 			return t.Apply(op), nil
 		}
 	}
-	return r, nil
+	return result, nil
 }
 
+// graceError returns the error that tells a holder to reclaim its lease, and an acquirer to wait.
 func (s *Shard) graceError(now clock.Instant) error {
-	e := &leases.GraceError{Epoch: s.cfg.Epoch}
+	err := &leases.GraceError{Epoch: s.cfg.Epoch}
 	if !s.cfg.GraceDone {
-		e.Remaining = max(s.cfg.GraceEnd.Sub(now), 0)
+		err.Remaining = max(s.cfg.GraceEnd.Sub(now), 0)
 	}
-	return e
-}
-
-// CeilingError returns the error for a TTL above the ceiling.
-func (c EpochConfig) CeilingError(ttl time.Duration) error {
-	return leases.Invalidf("ttl", ttl.String(),
-		"at most %v (the TTL ceiling cannot be raised in fallback mode)", c.Ceiling)
+	return err
 }

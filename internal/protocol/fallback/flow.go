@@ -2,7 +2,6 @@ package fallback
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/quotas"
@@ -11,30 +10,87 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// flow is one kind of work for one policy rule. While the arbiter is congested, each flow may start only
-// so many requests, so that a busy one delays no other (V19). Other work in the same shard shares the request.
+// This file sorts a node's work into flows, and rejects the ops that an overloaded arbiter has no
+// room for.
+//
+// In fallback mode, all clients share the arbiter's limited capacity. If one of them could use it up,
+// the others' renewals would be late and their leases would end (V19). So work is grouped by the
+// rule of the access policy that it falls under, and by its kind. While the arbiter is congested,
+// each such flow may start only so many requests. flowLimiter computes those rates, and
+// reservation.go applies them to a shard.
+
+const (
+	// maxGrantQueue is the number of a rule's pending ops and reads in a shard at which its acquires
+	// are rejected. It leaves room for renewals in the next write.
+	maxGrantQueue = maxBatch / 2
+	// maxRuleQueue is the part of a shard's queue that a rule with a quota may fill.
+	maxRuleQueue = maxQueue / 4
+)
+
+// flow is one kind of work for one policy rule.
 type flow struct {
 	rule rule
 	kind flowKind
 }
 
-// rule identifies a quota across reloads of the policy. The zero value stands for all that has no quota.
-type rule struct{ id, names string }
-
-func ruleOf(q *quotas.Quota) rule {
-	if !q.Partial() {
-		return rule{}
-	}
-	return rule{q.ID, q.Rule}
+// rule identifies a policy rule's quota across reloads of the policy. It is unrelated to the safety
+// rules in package rules.
+type rule struct {
+	id    string // quotas.Quota.ID
+	names string // the names that the rule covers, for messages
 }
 
+// noQuota stands for all work that has no quota, or one that allows the whole of each resource.
+var noQuota = rule{}
+
+// ruleOf returns the rule of a quota, which may be nil.
+func ruleOf(quota *quotas.Quota) rule {
+	if !quota.Partial() {
+		return noQuota
+	}
+	return rule{id: quota.ID, names: quota.Rule}
+}
+
+// flowKind is a kind of work. The first four are renewals, and reclaims, with which holders restore
+// their leases after a takeover.
+type flowKind int
+
 const (
-	// routinePause is how long routine renewals wait after the last ones in their shard, while the arbiter is
-	// congested and they exceed their base rate. So their load depends on neither the number of leases nor their
-	// rules. It doubles if another node writes the shard too, which needs a conflict and a retry in that time.
+	// flowResume is the first renewal or reclaim of a lease from an earlier epoch. The takeover has
+	// used up much of that lease's time, so it never waits.
+	flowResume flowKind = iota
+	// flowRoutine is any other one with a long TTL and timeout. It waits only for a pause in its own
+	// shard (see routinePause).
+	flowRoutine
+	// flowRenew is any other one with a short TTL or timeout.
+	flowRenew
+	// flowUnknown is one that will probably fail, for example because its lease is not in the cache.
+	// A client can make up any number of these.
+	flowUnknown
+
+	flowBreak      // breaks are apart, so that an operator can end the leases of a busy rule
+	flowChange     // all other ops
+	flowRead       // reads of one shard
+	flowList       // reads of all shards; see admitList
+	flowWait       // polls for clients that wait for a lease
+	flowBackground // work that no client asked for, such as other polls and expiries; it has no rule
+)
+
+// extends reports whether k consists of renewals and reclaims.
+func (k flowKind) extends() bool { return k.keepsLease() || k == flowUnknown }
+
+// keepsLease reports whether k consists of renewals and reclaims that are likely to succeed.
+func (k flowKind) keepsLease() bool { return k == flowResume || k == flowRoutine || k == flowRenew }
+
+const (
+	// routinePause is how long routine renewals wait after the last renewals in their shard, while
+	// the arbiter is congested and they exceed their base rate. Their load thus depends on neither
+	// the number of leases nor their rules.
 	routinePause = 1500 * time.Millisecond
-	// minRoutineTTL and minRoutineTimeout are the shortest TTL and request timeout that can afford the pause.
-	minRoutineTTL, minRoutineTimeout = leases.DefaultTTL, 6 * time.Second
+
+	// These are the shortest TTL and request timeout that can afford the pause.
+	minRoutineTTL     = leases.DefaultTTL
+	minRoutineTimeout = 6 * time.Second
 )
 
 // canPause reports whether ctx's caller has said that it waits long enough for routinePause.
@@ -43,88 +99,118 @@ func canPause(ctx context.Context) bool {
 	return ok && time.Until(deadline) >= minRoutineTimeout
 }
 
-type flowKind int
-
-const (
-	flowResume  flowKind = iota // the first renewals and reclaims of leases from earlier epochs; they never wait
-	flowRoutine                 // later ones with a long TTL and timeout; they wait only for their shard (see routinePause)
-	flowRenew                   // all other later ones
-	flowUnknown                 // those of leases that are not in the cache; a client can make up any number
-	flowBreak                   // so that an operator can end the leases of a busy rule
-	flowChange                  // all other ops
-	flowRead
-	flowList       // reads of all shards; see admitList
-	flowWait       // polls for waiters
-	flowBackground // other polls, expiries and turns; has no rule
-)
-
-func (k flowKind) extends() bool { return k <= flowUnknown }
-
-// kindOf returns the kind of flow that op belongs to. pause is the result of canPause.
-func (s *Shard) kindOf(op table.Op, pause bool) flowKind {
-	seen := s.known[op.Name]
-	held := seen.lease != nil && seen.lease.Token == op.Token && seen.lease.Session == op.Session
-	reclaim := op.Kind == table.KindReclaim
+// kindOf returns the kind of flow that op belongs to. mayPause is the result of canPause.
+func (s *Shard) kindOf(op table.Op, mayPause bool) flowKind {
 	switch {
 	case op.Kind == table.KindBreak:
 		return flowBreak
 	case !extends(op):
 		return flowChange
-	case s.known == nil: // the first read of the epoch
+	case s.known == nil: // the shard has not been read in this epoch, so assume the most urgent kind
 		return flowResume
-	case reclaim && (op.Epoch != s.cfg.Epoch || op.TTL > s.cfg.Ceiling), !held && !(reclaim && s.needsReclaim(op)):
+	}
+
+	// To succeed, op must extend a lease in the cache, or be a valid reclaim of a missing one.
+	seen := s.known[op.Name]
+	held := seen.lease != nil && seen.lease.Token == op.Token && seen.lease.Session == op.Session
+	restores := op.Kind == table.KindReclaim && s.needsReclaim(op)
+	plausible := held || restores
+	if !plausible || s.invalidReclaim(op) {
 		return flowUnknown
-	case op.Token.Epoch() < s.cfg.Epoch && !seen.renewed && (held && !seen.lease.Broken || !held && !s.reclaimed[op.Name]):
+	}
+
+	if s.resumes(op, seen) {
 		return flowResume
-	case pause && held && seen.lease.TTL >= minRoutineTTL:
+	}
+	if mayPause && held && seen.lease.TTL >= minRoutineTTL {
 		return flowRoutine
 	}
 	return flowRenew
 }
 
+// invalidReclaim reports whether op is a reclaim that fails whatever the shard holds.
+func (s *Shard) invalidReclaim(op table.Op) bool {
+	if op.Kind != table.KindReclaim {
+		return false
+	}
+	return op.Epoch != s.cfg.Epoch || op.TTL > s.cfg.Ceiling
+}
+
+// resumes reports whether op is the first to extend a lease from an earlier epoch. seen is that lease
+// in the cache, or zero if it is missing.
+func (s *Shard) resumes(op table.Op, seen observation) bool {
+	if op.Token.Epoch() >= s.cfg.Epoch || seen.renewed {
+		return false
+	}
+
+	// A released lease can be reclaimed again, and a broken one never counts as renewed. Neither may
+	// bypass the rate limits without end.
+	if seen.lease == nil {
+		return !s.reclaimed[op.Name]
+	}
+	return !seen.lease.Broken
+}
+
 // needsReclaim reports whether the cache lacks op's lease, and its holder may still reclaim it.
 func (s *Shard) needsReclaim(op table.Op) bool { return s.Find(op.Name) == nil && s.reclaimable(op) }
 
-// skipsRead reports whether op is a renewal that may get the grace error without a read, if the arbiter is slow.
-// A read would most likely say the same. One in each poll period still shows a lease that has been restored.
+// skipsRead reports whether op is a renewal that a slow arbiter need not be asked about. Its holder
+// then gets the grace error, which tells it to reclaim the lease. A read would most likely say the same.
 func (s *Shard) skipsRead(op table.Op, now clock.Instant) bool {
-	return op.Kind == table.KindRenew && s.needsReclaim(op) && (!s.usable || now.Sub(s.lastRead) < pollWithLeases)
+	if op.Kind != table.KindRenew || !s.needsReclaim(op) {
+		return false
+	}
+
+	// One read in each poll period still shows a lease that another node has restored.
+	pollDue := s.cacheValid && now.Sub(s.lastRead) >= pollWithLeases
+	return !pollDue
 }
 
-// propose queues op, unless it returns an error. pause is the result of canPause. The caller must hold mu.
-func (d *shardDriver) propose(op table.Op, rule rule, pause bool, done Callback) error {
+// propose queues op in its flow, unless it returns an error. opRule is the rule of op's name, and
+// mayPause is the result of canPause. The caller must hold mu.
+func (d *shardDriver) propose(op table.Op, opRule rule, mayPause bool, done Callback) error {
 	now := d.r.cfg.Clock.Now()
+
+	// New grants are the first to go, because refusing them ends no lease.
 	if op.Kind == table.KindAcquire {
-		if err := d.r.flows.checkGrant(rule, d.r.load.overloaded(now), now); err != nil {
+		if err := d.r.flows.checkGrant(opRule, d.r.load.overloaded(now), now); err != nil {
 			return err
 		}
-		if d.pending(rule) >= maxGrantQueue {
+		if d.pending(opRule) >= maxGrantQueue {
 			return ErrOverloaded
 		}
 	}
 
-	kind := d.shard.kindOf(op, pause)
+	kind := d.shard.kindOf(op, mayPause)
 	if kind == flowRenew && leases.IsDomain(op.Name) {
-		rule = ruleOf(nil) // several rules may depend on it
+		opRule = noQuota // the names of several rules may depend on a domain's lease
 	}
-	// The rule must leave room in the queue. The first renewal of each lease does not need any.
-	if rule.id != "" && d.pending(rule) >= maxQueue/4 && (kind > flowRenew || d.shard.ahead[op.Name]) {
-		return &leases.UnavailableError{Reason: "the policy rule for " + rule.names + " has too many ops in this shard"}
+
+	// A rule must leave room in the queue for the others. One renewal of each lease needs no room,
+	// because it goes ahead of the queue.
+	if opRule.id != "" && d.pending(opRule) >= maxRuleQueue {
+		goesAhead := kind.keepsLease() && !d.shard.ahead[op.Name]
+		if !goesAhead {
+			reason := "the policy rule for " + opRule.names + " has too many ops in this shard"
+			return &leases.UnavailableError{Reason: reason}
+		}
 	}
+
 	if d.shard.skipsRead(op, now) && d.r.load.slow(now) {
 		return d.shard.graceError(now)
 	}
 
-	reserved := d.reserve(flow{rule, kind}, now)
+	reserved := d.reserve(flow{opRule, kind}, now)
 	reserved.pending++
-	d.shard.Propose(op, func(res table.Result, err error) {
+	d.shard.Propose(op, func(result table.Result, err error) {
 		reserved.pending--
-		d.deliver(func() { done(res, err) })
+		d.deliver(func() { done(result, err) })
 	})
 	return nil
 }
 
-// shed rejects the queued ops that propose would reject by now. The caller must hold mu.
+// shed rejects the queued ops that propose would reject now that the arbiter is slow or overloaded.
+// The caller must hold mu.
 func (d *shardDriver) shed(now clock.Instant) {
 	overloaded := d.r.load.overloaded(now)
 	slow := d.r.load.slow(now)
@@ -135,130 +221,10 @@ func (d *shardDriver) shed(now clock.Instant) {
 	d.shard.shed(func(op table.Op) error {
 		switch {
 		case op.Kind == table.KindAcquire && overloaded:
-			return d.r.flows.checkGrant(ruleOf(d.r.cfg.NameQuota(op.Name)), true, now)
+			return d.r.flows.checkGrant(ruleOf(d.r.cfg.NameQuota(op.Name)), overloaded, now)
 		case slow && d.shard.skipsRead(op, now):
 			return d.shard.graceError(now)
 		}
 		return nil
 	})
-}
-
-// reservation allows one flow to start an action in one shard.
-type reservation struct {
-	flow    flow
-	at      clock.Instant
-	pending int  // ops or reads that have no response yet
-	poll    bool // a poll or an expiry waits for it
-	used    bool // later work needs another; its own may be retried at once
-}
-
-func (r *reservation) needed() bool { return r.pending > 0 || r.poll }
-
-// reserve returns the reservation that new work of f joins. The caller must hold mu.
-func (d *shardDriver) reserve(f flow, now clock.Instant) *reservation {
-	for _, r := range d.reservations {
-		if r.flow == f && !r.used {
-			return r
-		}
-	}
-	r := &reservation{flow: f, at: d.r.flows.reserve(f, now)}
-	d.reservations = append(d.reservations, r)
-	return r
-}
-
-// pending returns the number of ops and reads of a rule that have no response yet. The caller must hold mu.
-func (d *shardDriver) pending(rule rule) (n int) {
-	for _, r := range d.reservations {
-		if r.flow.rule == rule {
-			n += r.pending
-		}
-	}
-	return n
-}
-
-// next is Shard.Next, but returns no action until a reservation is due. The caller must hold mu.
-func (d *shardDriver) next() (Action, clock.Instant) {
-	now := d.r.cfg.Clock.Now()
-	if at := d.admittedAt(now); now.Before(at) {
-		return nil, at
-	}
-
-	d.shard.delayReads = !slices.ContainsFunc(d.reservations, func(r *reservation) bool {
-		return (r.flow.kind == flowRead || r.flow.kind == flowList) && r.needed() && !now.Before(r.at)
-	})
-
-	act, wake := d.shard.Next(now)
-	if act == nil {
-		return nil, wake
-	}
-	if at := d.admittedAt(now); now.Before(at) { // Next has responded to all that was due
-		d.shard.postpone(now)
-		return nil, at
-	}
-	return act, wake
-}
-
-// admittedAt returns the first time at which the shard may have an action to start. The caller must hold mu.
-func (d *shardDriver) admittedAt(now clock.Instant) clock.Instant {
-	for _, r := range d.reservations {
-		r.poll = false
-		if r.flow.kind == flowRoutine && !r.used {
-			r.at = d.routineAt
-		}
-	}
-
-	at := d.shard.nextRefresh(now)
-	if !now.Before(at) {
-		at = never
-		for rule := range d.waitingRules {
-			d.reserve(flow{rule, flowWait}, now).poll = true
-		}
-		if len(d.waitingRules) == 0 {
-			d.reserve(flow{kind: flowBackground}, now).poll = true
-		}
-	}
-
-	for _, r := range d.reservations {
-		if r.needed() {
-			at = min(at, r.at)
-		}
-	}
-	return at
-}
-
-// charge counts the action that is about to start against the reservations that are due.
-func (d *shardDriver) charge(now clock.Instant) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.reservations = slices.DeleteFunc(d.reservations, func(r *reservation) bool { return r.used && !r.needed() })
-	for _, r := range d.reservations {
-		if r.needed() && !now.Before(r.at) {
-			if r.used {
-				d.r.flows.reserve(r.flow, now)
-			}
-			r.used = true
-		}
-	}
-}
-
-// pauseRoutine delays the next routine renewals after a successful action. The caller must hold mu.
-func (d *shardDriver) pauseRoutine(now clock.Instant) {
-	served := func(r *reservation) bool { return r.flow.kind.extends() && r.used && r.pending == 0 }
-	if !d.r.load.congested(now) || !slices.ContainsFunc(d.reservations, served) {
-		return
-	}
-	pause := routinePause
-	if now.Before(d.shard.contendedUntil) {
-		pause *= 2
-	}
-	d.routineAt = now.Add(d.r.flows.pauseRoutine(pause, now))
-}
-
-// refund undoes charge after a failure. The caller must hold mu.
-func (d *shardDriver) refund(now clock.Instant) {
-	for _, r := range d.reservations {
-		if r.used && r.needed() {
-			d.r.flows.refund(r.flow, now)
-		}
-	}
 }

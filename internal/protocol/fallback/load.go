@@ -1,7 +1,6 @@
 package fallback
 
 import (
-	"cmp"
 	"errors"
 	"math"
 	"slices"
@@ -21,186 +20,167 @@ var ErrOverloaded = errs.Errorf(leases.ErrExhausted,
 	"%v: the arbiter is overloaded; try again later or raise its capacity", leases.ErrExhausted)
 
 const (
-	// A node has at most this many shard requests in flight, for shards with and without renewals.
-	// This limits the queue that a request for the root register can find at the arbiter.
-	renewalSlots = 32
-	otherSlots   = 8
-	// actionsPerSlot lets a shard read, write and retry without waiting for a slot in between.
-	actionsPerSlot = 3
-	// maxGrantQueue is the number of pending ops at which a shard rejects acquires. It leaves room
-	// for renewals in the next write.
-	maxGrantQueue = maxBatch / 2
-
-	// A request has queued at the arbiter if it took queueDelay longer than the fastest recent one
-	// while at least minConcurrency were in flight. With an older one, a store that has become
-	// slower would refuse grants permanently.
+	// A request has queued at the arbiter if it took queueDelay longer than the fastest recent one,
+	// while at least minConcurrency were in flight. In a comparison with the fastest ever, a store
+	// that has become slower would look overloaded for good.
 	queueDelay     = 150 * time.Millisecond
 	minConcurrency = 6
-	// overloadScore is the excess of queued or failed requests that indicates overload. One stall
-	// of this process delays too few requests to exceed it.
+
+	// The score rises with each request that has queued or failed, and falls with any other. These are
+	// its thresholds. One stall of this process delays at most one request per slot, which is too few
+	// to exceed overloadScore.
+	strainScore   = minConcurrency
 	overloadScore = renewalSlots + otherSlots
+	maxScore      = 2 * overloadScore
+
 	// failureScore is the weight of a request that fails under load, as when it is throttled. More
 	// than 5% of failures then count as overload.
 	failureScore = 20
+
 	// loadWindow is how long a response says something about the arbiter's state.
 	loadWindow = time.Second
-	// latePeriod is how long renewals are paused after the last sign of congestion. The pause itself removes
-	// those signs, so a shorter one lets the queue return too often.
+
+	// latePeriod is how long renewals are paused after the last sign of congestion. The pause itself
+	// removes those signs, so a shorter period lets the queue return too often.
 	latePeriod = 6 * time.Second
-	// resumePeriod covers the first renewals after a takeover. Later ones have more time.
-	resumePeriod = 8 * time.Second
-	// minStall is how much longer than two round trips a request takes before it counts as dropped.
+
+	// minStall is how much longer than usual a request takes before it counts as dropped.
 	minStall = 250 * time.Millisecond
-	// outpacedAfter is how many slow responses in a row show that another member is faster.
-	outpacedAfter = 3
+
+	// outpacedAfter is how many slow responses in a row show that another member is faster, and
+	// outpacedPeriod is how long that finding lasts.
+	outpacedAfter  = 3
+	outpacedPeriod = 2 * loadWindow
 )
 
-// loadMonitor infers the arbiter's state from this node's shard requests. It is safe for concurrent
-// use.
+// loadMonitor infers the arbiter's state from this node's requests for shards. The arbiter does not
+// report its load, so the evidence is how long requests take and whether they fail. It is safe for
+// concurrent use.
+//
+// One flag for "slow" would not do, because the causes need different reactions. Sending less helps
+// if requests queue, but not in an outage or on a slow link, where it would end leases for nothing.
+// So the monitor tells these states apart:
+//
+//   - strained: several requests have just queued or failed. A second writer of a shard would make
+//     that worse.
+//   - overloaded: many have, and there are leases to keep alive. New grants are refused.
+//   - congested: a large share of requests has been late or has failed. Their rate is limited, and
+//     renewals wait to share writes.
+//   - failing or stalled: requests fail or get no response. Other members and clients should go
+//     elsewhere.
+//   - outpaced: another member reaches the arbiter much faster, and should perform the renewals.
+//
+// Evidence is stored as the time until which it counts, so each state ends by itself when requests stop.
 type loadMonitor struct {
-	slowLink atomic.Bool // another member reports a much shorter round trip
+	// slowLink is whether this member leaves its renewals to others because they are much faster.
+	// The peerTracker sets it.
+	slowLink atomic.Bool
 
-	mu           sync.Mutex // guards the fields below; innermost lock
-	latency      usualLatency
-	writes       [8]time.Duration // of the latest that got a response, newest first
-	failingSince clock.Instant    // the start of the first request that failed after the last response, or 0
+	mu      sync.Mutex       // guards the fields below; innermost lock
+	latency usualLatency     // of all requests that got a response
+	writes  [8]time.Duration // the durations of the latest such writes, newest first
 
-	// score reacts within a second, and decides whether to grant. The spare rates last longer, and pace the flows.
-	score             int
-	spare, renewSpare spareRate
-	// The ends of the periods in which the latest events count:
-	respondsUntil, writesUntil clock.Instant // any response, and one to a write
-	failsUntil, lateUntil      clock.Instant // a failure, and a failure or late response
-	renewsUntil, shedsUntil    clock.Instant // a renewal, and a high score
-	outpacedUntil              clock.Instant // a much faster member
+	// failingSince is the start of the first request that failed after the last response. It is 0
+	// if none has.
+	failingSince clock.Instant
+
+	// score reacts within a second, and decides whether to grant. The spare rates last longer, and
+	// pace the requests.
+	score      int       // from 0 to maxScore
+	renewSpare spareRate // for the renewals of policy rules with a quota
+	spare      spareRate // for other work
+
+	// Until when the latest event of each kind counts.
+	respondsUntil  clock.Instant // any response
+	writesUntil    clock.Instant // a response to a write
+	failsUntil     clock.Instant // a failure, unless a write has had a response since
+	lateUntil      clock.Instant // a failure or a late response
+	renewsUntil    clock.Instant // a client's renewal or reclaim
+	highScoreUntil clock.Instant // a score above overloadScore
+	outpacedUntil  clock.Instant // a sign that another member is much faster
 }
 
 func newLoadMonitor() *loadMonitor {
 	return &loadMonitor{
 		spare: spareRate{weight: 4, delay: 250 * time.Millisecond},
+
 		// Delaying the renewals of short leases can end them, so it takes severe congestion.
 		renewSpare: spareRate{weight: 1.5, delay: 800 * time.Millisecond},
 	}
 }
 
-// record adds a finished action. inflight includes it.
-func (m *loadMonitor) record(act Action, began, now clock.Instant, inflight int, err error) {
+// record adds a finished request. inflight is the number of requests in flight, including this one.
+func (m *loadMonitor) record(action Action, began, now clock.Instant, inflight int, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if !now.Before(m.respondsUntil) { // an outage is not overload
+
+	// An outage is not overload, so forget what happened before a silence.
+	if !now.Before(m.respondsUntil) {
 		m.score = 0
-		m.shedsUntil = 0
+		m.highScoreUntil = 0
 		m.lateUntil = 0
 	}
 
-	var excess time.Duration
-	change := 1
-	failed := err != nil && !errors.Is(err, arbiter.ErrConflict)
-	if failed {
-		m.failsUntil, m.failingSince = now.Add(pollWithLeases), cmp.Or(m.failingSince, began)
-		if inflight >= minConcurrency {
-			change = failureScore
-		}
+	underLoad := inflight >= minConcurrency
+	responded := err == nil || errors.Is(err, arbiter.ErrConflict)
+	if responded {
+		m.recordResponse(action, now.Sub(began), now, underLoad)
 	} else {
-		took := now.Sub(began)
-		excess = m.latency.add(took, now)
-		if took < m.latency.fastestRecent()+queueDelay || inflight < minConcurrency {
-			change = -1
-		}
-		m.respondsUntil = now.Add(loadWindow)
-		m.failingSince = 0
-		if _, write := act.(Swap); write {
-			m.writesUntil = now.Add(loadWindow)
-			m.failsUntil = 0
-			copy(m.writes[1:], m.writes[:])
-			m.writes[0] = took
-		}
+		m.recordFailure(began, now, underLoad)
 	}
-	if failed || excess > queueDelay {
+}
+
+// recordResponse is record for a request that got a response. The caller must hold mu.
+func (m *loadMonitor) recordResponse(action Action, took time.Duration, now clock.Instant, underLoad bool) {
+	m.respondsUntil = now.Add(loadWindow)
+	m.failingSince = 0
+
+	if _, isWrite := action.(Swap); isWrite {
+		m.writesUntil = now.Add(loadWindow)
+		m.failsUntil = 0
+		copy(m.writes[1:], m.writes[:])
+		m.writes[0] = took
+	}
+
+	excess := m.latency.add(took, now)
+	if excess > queueDelay {
 		m.lateUntil = now.Add(latePeriod)
 	}
+	m.spare.record(excess, false, now)
+	m.renewSpare.record(excess, false, now)
 
-	m.spare.record(excess, failed, now)
-	m.renewSpare.record(excess, failed, now)
-	m.score = min(max(m.score+change, 0), 2*overloadScore)
+	queued := underLoad && took >= m.latency.fastestRecent()+queueDelay
+	if queued {
+		m.addScore(1, now)
+	} else {
+		m.addScore(-1, now)
+	}
+}
+
+// recordFailure is record for a request that failed. The caller must hold mu.
+func (m *loadMonitor) recordFailure(began, now clock.Instant, underLoad bool) {
+	m.failsUntil = now.Add(pollWithLeases) // an idle node's next request may be its next poll
+	if m.failingSince == 0 {
+		m.failingSince = began
+	}
+
+	m.lateUntil = now.Add(latePeriod)
+	m.spare.record(0, true, now)
+	m.renewSpare.record(0, true, now)
+
+	if underLoad {
+		m.addScore(failureScore, now)
+	} else {
+		m.addScore(1, now)
+	}
+}
+
+// addScore changes the score within its range. The caller must hold mu.
+func (m *loadMonitor) addScore(change int, now clock.Instant) {
+	m.score = min(max(m.score+change, 0), maxScore)
 	if m.score > overloadScore {
-		m.shedsUntil = now.Add(loadWindow)
+		m.highScoreUntil = now.Add(loadWindow)
 	}
-}
-
-// roundTrip returns the duration of the fastest recent request, or 0.
-func (m *loadMonitor) roundTrip() time.Duration {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.latency.recent[0]
-}
-
-// spareRates returns the requests per second that flows get beyond their base rates. They may be infinite.
-func (m *loadMonitor) spareRates(now clock.Instant) (other, renewals float64) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.spare.at(now), m.renewSpare.at(now)
-}
-
-// congested reports whether many requests were late or failed, and some still are. The spare rates alone would
-// recover too slowly: a pause of renewals shortens the outage that their leases survive.
-func (m *loadMonitor) congested(now clock.Instant) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return now.Before(m.lateUntil) && !math.IsInf(m.spare.at(now), 1)
-}
-
-// delaysRenewals reports whether held leases need all of the arbiter's capacity. Varying latency alone can look like
-// strain or congestion, so those count only while the holders have little time left.
-func (r *Replicator) delaysRenewals(now clock.Instant) bool {
-	resuming := now.Sub(r.flows.created) < resumePeriod
-	return r.load.overloaded(now) || resuming && (r.load.strained(now) || r.load.congested(now))
-}
-
-// slow reports whether the arbiter is strained or congested, or takes long for another reason.
-func (m *loadMonitor) slow(now clock.Instant) bool {
-	return m.strained(now) || m.congested(now) || m.roundTrip() > queueDelay || m.slowLink.Load()
-}
-
-// MuchSlower reports whether a member with the given round trip to the arbiter should leave its renewals to one
-// with the other. A smaller difference is not worth a forwarded request, or the load on that member.
-func MuchSlower(roundTrip, other time.Duration) bool { return roundTrip > 2*other+300*time.Millisecond }
-
-// slowestRecent returns the longest duration of the latest requests, of the latest writes, and of a request in
-// flight since began. It returns 0 without a recent write, because reads may be much faster.
-func (m *loadMonitor) slowestRecent(began, now clock.Instant) time.Duration {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if !now.Before(m.writesUntil) {
-		return 0
-	}
-	return max(slices.Max(m.latency.last[:]), slices.Max(m.writes[:]), now.Sub(m.waitingSince(began)))
-}
-
-// recordForward notes that another member has renewed a lease for this node.
-func (m *loadMonitor) recordForward(began, now clock.Instant) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if 2*now.Sub(began)+queueDelay < slices.Min(m.latency.last[:]) {
-		m.outpacedUntil = now.Add(2 * loadWindow)
-	}
-}
-
-// recordPeer takes another member's slowestRecent, and the start of this node's oldest request in flight.
-func (m *loadMonitor) recordPeer(roundTrip time.Duration, began, now clock.Instant) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	silence := now.Sub(max(m.waitingSince(began), m.respondsUntil.Add(-loadWindow)))
-	if roundTrip > 0 && MuchSlower(max(silence, slices.Min(m.latency.last[:outpacedAfter])), roundTrip) {
-		m.outpacedUntil = now.Add(2 * loadWindow)
-	}
-}
-
-// outpaced reports whether another member has recently needed much less time than one of this node's requests.
-func (m *loadMonitor) outpaced(now clock.Instant) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return now.Before(m.outpacedUntil)
 }
 
 // recordRenewal notes that there are held leases to protect.
@@ -210,45 +190,66 @@ func (m *loadMonitor) recordRenewal(now clock.Instant) {
 	m.renewsUntil = now.Add(leases.DefaultTTL)
 }
 
-// overloaded reports whether renewals depend on an arbiter that queues or throttles many requests.
-func (m *loadMonitor) overloaded(now clock.Instant) bool {
+// recordForward notes that another member has renewed a lease for this node. That member is much
+// faster if it needed well under half as long as any of this node's latest requests.
+func (m *loadMonitor) recordForward(began, now clock.Instant) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return now.Before(min(m.shedsUntil, m.respondsUntil, m.renewsUntil))
-}
 
-// responsive reports whether a request like act got a response recently. Reads say nothing about writes.
-func (m *loadMonitor) responsive(act Action, now clock.Instant) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if _, write := act.(Swap); write {
-		return now.Before(m.writesUntil)
+	ownBest := slices.Min(m.latency.last[:])
+	if 2*now.Sub(began)+queueDelay < ownBest {
+		m.outpacedUntil = now.Add(outpacedPeriod)
 	}
-	return now.Before(m.respondsUntil)
 }
 
-// stalled reports whether a request that is in flight since began is far slower than recent responses.
-func (m *loadMonitor) stalled(began, now clock.Instant) bool {
+// recordPeer compares this node with another member. peerRoundTrip is that member's slowestRecent,
+// or 0 if it is unknown. began is the start of this node's oldest request in flight, or now.
+func (m *loadMonitor) recordPeer(peerRoundTrip time.Duration, began, now clock.Instant) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	usual := 2 * m.latency.last[0]
-	if now.Before(m.respondsUntil) {
-		usual = max(usual, m.latency.slowest)
+
+	// This node is slow if all its latest responses were, or if it has been waiting for long
+	// without getting any.
+	lastResponse := m.respondsUntil.Add(-loadWindow)
+	silence := now.Sub(max(m.waitingSince(began), lastResponse))
+	ownRoundTrip := max(silence, slices.Min(m.latency.last[:outpacedAfter]))
+
+	if peerRoundTrip > 0 && MuchSlower(ownRoundTrip, peerRoundTrip) {
+		m.outpacedUntil = now.Add(outpacedPeriod)
 	}
-	return now.Sub(m.waitingSince(began)) > minStall+usual
 }
 
-// waitingSince returns began, or the start of an earlier request that failed after the last response. The caller
-// must hold mu.
-func (m *loadMonitor) waitingSince(began clock.Instant) clock.Instant {
-	return min(began, cmp.Or(m.failingSince, began))
-}
+// MuchSlower reports whether a member with the given round trip to the arbiter should leave its
+// renewals to one with the other. A smaller difference is not worth a forwarded request, or the load
+// on that member.
+func MuchSlower(roundTrip, other time.Duration) bool { return roundTrip > 2*other+300*time.Millisecond }
 
 // strained reports whether several recent requests queued or failed.
 func (m *loadMonitor) strained(now clock.Instant) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.score >= minConcurrency && now.Before(m.respondsUntil)
+	return m.score >= strainScore && now.Before(m.respondsUntil)
+}
+
+// overloaded reports whether renewals depend on an arbiter that queues or throttles many requests.
+func (m *loadMonitor) overloaded(now clock.Instant) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return now.Before(m.highScoreUntil) && now.Before(m.respondsUntil) && now.Before(m.renewsUntil)
+}
+
+// congested reports whether many requests were late or failed, and some still are. The spare rate
+// alone would take too long to recover. Renewals are paused in this state, which shortens the outage
+// that their leases can survive.
+func (m *loadMonitor) congested(now clock.Instant) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return now.Before(m.lateUntil) && !math.IsInf(m.spare.at(now), 1)
+}
+
+// slow reports whether the arbiter is strained or congested, or takes long for another reason.
+func (m *loadMonitor) slow(now clock.Instant) bool {
+	return m.strained(now) || m.congested(now) || m.roundTrip() > queueDelay || m.slowLink.Load()
 }
 
 // failing reports whether a recent request failed and no recent write got a response.
@@ -258,76 +259,73 @@ func (m *loadMonitor) failing(now clock.Instant) bool {
 	return now.Before(m.failsUntil) && !now.Before(m.writesUntil)
 }
 
-// slot is a place in one of the Replicator's semaphores. The zero value holds none.
-type slot struct {
-	semaphore chan struct{}
-	actions   int // performed since it was acquired
+// stalled reports whether a request that is in flight since began is far slower than recent responses.
+func (m *loadMonitor) stalled(began, now clock.Instant) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	// While other responses arrive, allow for as much variation as they have shown.
+	usual := 2 * m.latency.last[0]
+	if now.Before(m.respondsUntil) {
+		usual = max(usual, m.latency.slowest)
+	}
+	return now.Sub(m.waitingSince(began)) > minStall+usual
 }
 
-func (s *slot) release() {
-	if s.semaphore != nil {
-		<-s.semaphore
-	}
-	*s = slot{}
+// outpaced reports whether another member has recently been much faster than this node.
+func (m *loadMonitor) outpaced(now clock.Instant) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return now.Before(m.outpacedUntil)
 }
 
-// acquire obtains a slot unless s holds one. If it has to wait, it postpones the pending action and
-// returns false, so that ops that arrive meanwhile share the write.
-func (d *shardDriver) acquire(s *slot) bool {
-	if s.semaphore == d.r.renewalSlots && d.restricted() {
-		s.release()
-	}
-	if s.semaphore != nil {
-		return true
-	}
+// responsive reports whether a request like action got a response recently. A response to a read says
+// nothing about writes.
+func (m *loadMonitor) responsive(action Action, now clock.Instant) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
 
-	semaphore := d.semaphore()
-	select {
-	case semaphore <- struct{}{}:
-		s.semaphore = semaphore
-		return true
-	default:
+	if _, isWrite := action.(Swap); isWrite {
+		return now.Before(m.writesUntil)
 	}
-
-	d.mu.Lock()
-	d.shard.postpone(d.r.cfg.Clock.Now())
-	d.mu.Unlock()
-	for {
-		promoted := d.renewalQueued
-		if semaphore == d.r.renewalSlots {
-			promoted = nil // keep the position in the semaphore's queue
-		}
-		select {
-		case semaphore <- struct{}{}: // Close cancels the requests that hold the slots
-			s.semaphore = semaphore
-			return false
-		case <-promoted:
-			semaphore = d.semaphore()
-		}
-	}
+	return now.Before(m.respondsUntil)
 }
 
-func (d *shardDriver) semaphore() chan struct{} {
-	var renewing bool
-	d.inspect(func() { renewing = d.shard.renewing() })
-	if renewing && !d.restricted() {
-		return d.r.renewalSlots
-	}
-	return d.r.otherSlots
+// roundTrip returns the duration of the fastest recent request, or 0 before the first response.
+func (m *loadMonitor) roundTrip() time.Duration {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.latency.fastestNow
 }
 
-// restricted reports whether the shard has renewals, but only of rules that congest the arbiter. Those get few
-// slots, because a rate does not limit the retries that are already under way.
-func (d *shardDriver) restricted() (found bool) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	for _, r := range d.reservations {
-		if r.pending > 0 && r.flow.kind.extends() {
-			found = d.r.flows.restricted(r.flow, d.r.cfg.Clock.Now())
-			if !found {
-				break
-			}
-		}
+// slowestRecent returns the longest duration of the latest requests, of the latest writes, and of a
+// request in flight since began. Without a recent write it returns 0 for "unknown", because reads may
+// be much faster.
+func (m *loadMonitor) slowestRecent(began, now clock.Instant) time.Duration {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	if !now.Before(m.writesUntil) {
+		return 0
 	}
-	return found
+
+	waiting := now.Sub(m.waitingSince(began))
+	return max(slices.Max(m.latency.last[:]), slices.Max(m.writes[:]), waiting)
+}
+
+// spareRates returns the requests per second that flows get beyond their base rates (see
+// flowLimiter). They may be infinite.
+func (m *loadMonitor) spareRates(now clock.Instant) (other, renewals float64) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.spare.at(now), m.renewSpare.at(now)
+}
+
+// waitingSince returns since when this node has been waiting for a response. That is began, or the
+// start of an earlier request that failed after the last response. The caller must hold mu.
+func (m *loadMonitor) waitingSince(began clock.Instant) clock.Instant {
+	if m.failingSince == 0 {
+		return began
+	}
+	return min(began, m.failingSince)
 }

@@ -15,40 +15,80 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
+const (
+	// maxListWait limits how long a list waits for its turn. It leaves most of a client's request
+	// timeout, in which another member may admit the list sooner.
+	maxListWait = 500 * time.Millisecond
+
+	// resumePeriod covers the first renewals after a takeover. Later ones have more time.
+	resumePeriod = 8 * time.Second
+
+	// warnInterval limits how often a flapping arbiter is logged.
+	warnInterval = time.Minute
+)
+
+var errClosed = &leases.UnavailableError{Reason: "this node is shutting down"}
+
 // Callback receives the result of an op (see Shard.Propose). It is called once, from a Replicator
 // goroutine with no locks held. It must not block, because that delays the whole shard.
 type Callback func(table.Result, error)
 
-// Replicator serves all shards on one node. It is safe for concurrent use. Idle shards use no
-// goroutine.
+// Replicator stores a node's lease operations (ops) in the arbiter while the cluster is in fallback
+// mode, as the Raft log does otherwise. Every member has one, and all of them serve all names. It is
+// safe for concurrent use.
+//
+// The lease table is split by name into shards, each in one register of the arbiter. In the simple
+// design, a Replicator is just one shardDriver per shard, and passes each call to the right one. But
+// the shards share one arbiter, and leases end if it is overloaded. So the drivers also share a
+// monitor of its load, rate limits, and a limit on the requests in flight. Renewals may go through
+// another member (see route.go).
+//
+// Each driver caches its shard. Find, FindPrefix and Len use only that cache, which lacks what other
+// nodes have written since the last read. Confirm, ConfirmAll and Check read the arbiter.
+//
+// Idle shards use no goroutine. Close waits for all goroutines that the Replicator has started.
 type Replicator struct {
-	cfg        Config
-	drivers    []*shardDriver
-	ctx        context.Context // parent of all store requests
-	cancel     context.CancelFunc
-	running    sync.WaitGroup
-	superseded chan uint32
-	load       *loadMonitor
-	flows      *flowLimiter
+	cfg     Config
+	drivers []*shardDriver // by shard index
 
-	renewalSlots, otherSlots chan struct{} // semaphores for store requests
+	ctx     context.Context // parent of all store requests; Close cancels it
+	cancel  context.CancelFunc
+	running sync.WaitGroup // all goroutines
 
-	mu          sync.Mutex // guards the fields below; acquired after shardDriver.mu
-	newest      uint32     // highest epoch sent on superseded
-	down        bool       // an outage was logged and has not ended
-	lastWarning clock.Instant
+	superseded chan uint32 // capacity 1; see Superseded
+
+	// These protect the arbiter from overload.
+	load         *loadMonitor
+	flows        *flowLimiter
+	renewalSlots chan struct{} // semaphore for the requests of shards with renewals; see slot.go
+	otherSlots   chan struct{} // semaphore for all other requests
+
+	mu          sync.Mutex    // guards the fields below; acquired after shardDriver.mu
+	newestEpoch uint32        // highest epoch sent on superseded
+	down        bool          // an outage was logged and has not ended
+	lastWarning clock.Instant // when an outage was last logged; 0 if never
 }
 
 // New returns a Replicator. It rejects requests until Serve is called.
 func New(cfg Config) *Replicator {
+	cfg = cfg.withDefaults()
 	ctx, cancel := context.WithCancel(context.Background())
-	r := &Replicator{cfg: cfg.withDefaults(), ctx: ctx, cancel: cancel, superseded: make(chan uint32, 1)}
-	r.renewalSlots, r.otherSlots = make(chan struct{}, renewalSlots), make(chan struct{}, otherSlots)
-	r.load = newLoadMonitor()
-	r.flows = newFlowLimiter(cfg.Shards.Count, r.load, cfg.Clock.Now(), r.cfg.Log)
-	for k := range r.cfg.Shards.Count {
-		r.drivers = append(r.drivers, newShardDriver(r, k))
+	load := newLoadMonitor()
+
+	r := &Replicator{
+		cfg:          cfg,
+		ctx:          ctx,
+		cancel:       cancel,
+		superseded:   make(chan uint32, 1),
+		load:         load,
+		flows:        newFlowLimiter(cfg.Shards.Count, load, cfg.Clock.Now(), cfg.Log),
+		renewalSlots: make(chan struct{}, renewalSlots),
+		otherSlots:   make(chan struct{}, otherSlots),
 	}
+	for index := range cfg.Shards.Count {
+		r.drivers = append(r.drivers, newShardDriver(r, index))
+	}
+
 	if cfg.Peers != nil {
 		r.running.Go(r.trackPeers)
 	}
@@ -61,19 +101,24 @@ func (r *Replicator) Close() {
 	for _, d := range r.drivers {
 		d.close()
 	}
-	r.mu.Lock() // excludes spawn
+
+	// With the lock, spawn cannot start a goroutine that the wait would miss.
+	r.mu.Lock()
 	r.cancel()
 	r.mu.Unlock()
+
 	r.running.Wait()
 }
 
-// spawn runs f in a goroutine that Close waits for. It returns false after Close.
+// spawn runs f in a goroutine that Close waits for. After Close, it returns false instead.
 func (r *Replicator) spawn(f func()) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if r.ctx.Err() != nil {
 		return false
 	}
+
 	r.running.Go(f)
 	return true
 }
@@ -88,23 +133,32 @@ func (r *Replicator) Serve(cfg EpochConfig) {
 	}
 }
 
-// Superseded returns a channel that receives any later epoch found in a shard. The receiver should
-// reread the root register. Only the highest epoch is buffered.
+// Superseded returns a channel that receives any epoch found in a shard that is later than the one
+// being served. The receiver should reread the root register, which says what the cluster does in
+// that epoch. Only the highest epoch is buffered.
 func (r *Replicator) Superseded() <-chan uint32 { return r.superseded }
 
 // Propose queues op without blocking. If it returns an error, it does not call done. The error matches
-// ErrOverloaded for an acquire, leases.ErrGrace for a renewal, or leases.ErrUnavailable after Close or if the
-// op's policy rule has filled its part of the queue.
+// ErrOverloaded for an acquire, leases.ErrGrace for a renewal, or leases.ErrUnavailable after Close or
+// if the op's policy rule has filled its part of the queue.
 func (r *Replicator) Propose(op table.Op, done Callback) error { return r.propose(op, false, done) }
 
-func (r *Replicator) propose(op table.Op, pause bool, done Callback) (err error) {
+// propose implements Propose. mayPause is the result of canPause.
+func (r *Replicator) propose(op table.Op, mayPause bool, done Callback) error {
 	d := r.driverFor(op.Name)
-	rule := ruleOf(r.cfg.NameQuota(op.Name))
-	if !d.update(func() { err = d.propose(op, rule, pause, done) }) {
+	opRule := ruleOf(r.cfg.NameQuota(op.Name))
+
+	var err error
+	open := d.update(func() { err = d.propose(op, opRule, mayPause, done) })
+	if !open {
 		return errClosed
 	}
+
+	// Even a rejected renewal shows that there are leases to protect.
 	if extends(op) {
 		r.load.recordRenewal(r.cfg.Clock.Now())
+
+		// If the shard is waiting for a slot, it may now take one of those for renewals.
 		select {
 		case d.renewalQueued <- struct{}{}:
 		default:
@@ -116,29 +170,33 @@ func (r *Replicator) propose(op table.Op, pause bool, done Callback) (err error)
 // QuotaUse returns how long the work of clients must wait for a congested arbiter.
 func (r *Replicator) QuotaUse() []quotas.Use { return r.flows.use(r.cfg.Clock.Now()) }
 
-// AwaitBackground waits until a read and a write that no client depends on may start, or until ctx is done.
+// AwaitBackground waits until a read and a write that no client depends on may start, or until ctx
+// is done. It is for callers that use the arbiter directly.
 func (r *Replicator) AwaitBackground(ctx context.Context) error {
-	r.flows.reserve(flow{kind: flowBackground}, r.cfg.Clock.Now())
-	return clock.Wait(ctx, r.cfg.Clock, r.flows.reserve(flow{kind: flowBackground}, r.cfg.Clock.Now()))
+	background := flow{kind: flowBackground}
+	r.flows.reserve(background, r.cfg.Clock.Now()) // for the read
+	writeAt := r.flows.reserve(background, r.cfg.Clock.Now())
+	return clock.Wait(ctx, r.cfg.Clock, writeAt)
 }
 
-var errClosed = &leases.UnavailableError{Reason: "this node is shutting down"}
-
 // Find returns the cached lease for name, or nil. The result may be stale.
-func (r *Replicator) Find(name string) (l *leases.Lease) {
+func (r *Replicator) Find(name string) *leases.Lease {
 	d := r.driverFor(name)
-	d.inspect(func() { l = d.shard.Find(name) })
-	return l
+
+	var lease *leases.Lease
+	d.inspect(func() { lease = d.shard.Find(name) })
+	return lease
 }
 
 // FindPrefix returns the cached leases whose names start with prefix, in no particular order. The
 // result may be stale.
-func (r *Replicator) FindPrefix(prefix string) (found []*leases.Lease) {
+func (r *Replicator) FindPrefix(prefix string) []*leases.Lease {
+	var found []*leases.Lease
 	for _, d := range r.drivers {
 		d.inspect(func() {
-			for _, l := range d.shard.Leases() {
-				if strings.HasPrefix(l.Name, prefix) {
-					found = append(found, l)
+			for _, lease := range d.shard.Leases() {
+				if strings.HasPrefix(lease.Name, prefix) {
+					found = append(found, lease)
 				}
 			}
 		})
@@ -147,8 +205,9 @@ func (r *Replicator) FindPrefix(prefix string) (found []*leases.Lease) {
 }
 
 // HasUnrenewed reports whether Shard.HasUnrenewed is true for any shard.
-func (r *Replicator) HasUnrenewed(maxTTL time.Duration) (found bool) {
+func (r *Replicator) HasUnrenewed(maxTTL time.Duration) bool {
 	for _, d := range r.drivers {
+		var found bool
 		d.inspect(func() { found = d.shard.HasUnrenewed(maxTTL) })
 		if found {
 			return true
@@ -164,26 +223,11 @@ func (r *Replicator) Confirm(ctx context.Context, name string) error {
 	return err
 }
 
-// readFlow returns the flow of a read by ctx's caller. A member reads on behalf of a client that may acquire name.
+// readFlow returns the flow that a read by ctx's caller counts against. If the caller has no quota,
+// that of the name applies, because a member may be reading on behalf of a client that can acquire it.
 func (r *Replicator) readFlow(ctx context.Context, name string) flow {
-	return flow{ruleOf(cmp.Or(r.cfg.CallerQuota(ctx), r.cfg.NameQuota(name))), flowRead}
-}
-
-// maxListWait leaves a list most of a client's request timeout. Another member may admit it sooner.
-const maxListWait = 500 * time.Millisecond
-
-// awaitList returns nil once a rule may read all shards.
-func (r *Replicator) awaitList(ctx context.Context, rule rule) error {
-	for end := r.cfg.Clock.Now().Add(maxListWait); ; {
-		now := r.cfg.Clock.Now()
-		at := r.flows.admitList(rule, now)
-		if at == now {
-			return nil
-		}
-		if end.Before(at) || clock.Wait(ctx, r.cfg.Clock, at) != nil {
-			return &leases.UnavailableError{Reason: "the arbiter is overloaded, so this node limits lists of leases"}
-		}
-	}
+	quota := cmp.Or(r.cfg.CallerQuota(ctx), r.cfg.NameQuota(name))
+	return flow{ruleOf(quota), flowRead}
 }
 
 // ConfirmAll returns all leases, sorted by name. The read is linearizable within each shard, but is
@@ -194,32 +238,60 @@ func (r *Replicator) ConfirmAll(ctx context.Context) ([]*leases.Lease, error) {
 		return nil, err
 	}
 
-	found := make([][]*leases.Lease, len(r.drivers))
-	err := forEach(ctx, len(r.drivers), maxConcurrentShards, func(ctx context.Context, i int) (err error) {
-		found[i], err = linearizableRead(ctx, r.drivers[i], list, (*Shard).Leases)
+	byShard := make([][]*leases.Lease, len(r.drivers))
+	err := forEach(ctx, len(r.drivers), maxConcurrentShards, func(ctx context.Context, i int) error {
+		var err error
+		byShard[i], err = linearizableRead(ctx, r.drivers[i], list, (*Shard).Leases)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	return sorted(found), nil
+
+	return sortedByName(byShard), nil
+}
+
+// awaitList returns nil once the clients of a policy rule may read all shards.
+func (r *Replicator) awaitList(ctx context.Context, caller rule) error {
+	deadline := r.cfg.Clock.Now().Add(maxListWait)
+	for {
+		now := r.cfg.Clock.Now()
+		admitAt := r.flows.admitList(caller, now)
+		if admitAt == now {
+			return nil
+		}
+
+		if deadline.Before(admitAt) {
+			return listsLimited()
+		}
+		if err := clock.Wait(ctx, r.cfg.Clock, admitAt); err != nil {
+			return listsLimited()
+		}
+	}
+}
+
+func listsLimited() error {
+	return &leases.UnavailableError{Reason: "the arbiter is overloaded, so this node limits lists of leases"}
 }
 
 // TrackWaiter sets whether any client waits for name. A shard with waiters is polled more often.
 func (r *Replicator) TrackWaiter(name string, waiting bool) {
 	d := r.driverFor(name)
 	d.update(func() {
-		if rule, ok := d.waiters[name]; ok {
+		// The polls count against the name's policy rule, which may have changed since the last call.
+		if old, ok := d.waiters[name]; ok {
 			delete(d.waiters, name)
-			d.waitingRules[rule]--
-			if d.waitingRules[rule] == 0 {
-				delete(d.waitingRules, rule)
+			d.waitingRules[old]--
+			if d.waitingRules[old] == 0 {
+				delete(d.waitingRules, old)
 			}
 		}
 		if waiting {
-			d.waiters[name] = ruleOf(r.cfg.NameQuota(name))
-			d.waitingRules[d.waiters[name]]++
+			current := ruleOf(r.cfg.NameQuota(name))
+			d.waiters[name] = current
+			d.waitingRules[current]++
 		}
+
 		d.shard.SetHasWaiters(name, waiting)
 	})
 }
@@ -234,30 +306,51 @@ func (r *Replicator) Fill() []uint32 {
 }
 
 // Len returns the number of cached leases.
-func (r *Replicator) Len() (n int) {
+func (r *Replicator) Len() int {
+	total := 0
 	for _, d := range r.drivers {
-		d.inspect(func() { n += len(d.shard.Leases()) })
+		d.inspect(func() { total += len(d.shard.Leases()) })
 	}
-	return n
+	return total
 }
 
 // Queued returns the number of queued and in-flight ops in all shards.
-func (r *Replicator) Queued() (n int) {
+func (r *Replicator) Queued() int {
+	total := 0
 	for _, d := range r.drivers {
-		d.inspect(func() { n += d.shard.Queued() })
+		d.inspect(func() { total += d.shard.Queued() })
 	}
-	return n
+	return total
 }
 
+// driverFor returns the driver of the shard that holds name.
 func (r *Replicator) driverFor(name string) *shardDriver { return r.drivers[r.cfg.Shards.Of(name)] }
 
+// delaysRenewals reports whether held leases need all of the arbiter's capacity.
+func (r *Replicator) delaysRenewals(now clock.Instant) bool {
+	if r.load.overloaded(now) {
+		return true
+	}
+
+	// Varying latency alone can look like strain or congestion. So those count only just after a
+	// takeover, while the holders have little time left.
+	if now.Sub(r.flows.created) >= resumePeriod {
+		return false
+	}
+	return r.load.strained(now) || r.load.congested(now)
+}
+
+// notifySuperseded sends epoch to the receiver of Superseded, unless that has been done before.
 func (r *Replicator) notifySuperseded(epoch uint32) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if epoch <= r.newest {
+
+	if epoch <= r.newestEpoch {
 		return
 	}
-	r.newest = epoch
+	r.newestEpoch = epoch
+
+	// Replace any epoch that has not been received. All senders hold mu, so the send cannot block.
 	select {
 	case <-r.superseded:
 	default:
@@ -265,28 +358,36 @@ func (r *Replicator) notifySuperseded(epoch uint32) {
 	r.superseded <- epoch
 }
 
-// warnInterval limits how often a flapping arbiter is logged.
-const warnInterval = time.Minute
-
-// logReachability logs when the arbiter becomes unreachable or recovers.
+// logReachability takes the result of a request, and logs when the arbiter becomes unreachable or
+// recovers.
 func (r *Replicator) logReachability(err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	now := r.cfg.Clock.Now()
 	if r.ctx.Err() != nil {
+		return // Close has canceled the request
+	}
+
+	reached := err == nil || errors.Is(err, arbiter.ErrConflict) || errors.Is(err, arbiter.ErrTooLarge)
+	if reached {
+		if r.down {
+			r.down = false
+			r.cfg.Log.Info("arbiter is reachable again")
+		}
 		return
 	}
 
-	down := err != nil && !errors.Is(err, arbiter.ErrConflict) && !errors.Is(err, arbiter.ErrTooLarge)
-	switch {
-	case down && r.load.responsive(Load{}, now): // it only rejects some requests
-	case down == r.down, down && r.lastWarning != 0 && now.Before(r.lastWarning.Add(warnInterval)):
-	case down:
-		r.down = true
-		r.lastWarning = now
-		r.cfg.Log.Warn("arbiter is unreachable; cannot serve leases in fallback mode", "err", err)
-	default:
-		r.down = false
-		r.cfg.Log.Info("arbiter is reachable again")
+	if r.load.responsive(Load{}, now) {
+		return // the arbiter only rejects some requests
 	}
+
+	warnedRecently := r.lastWarning != 0 && now.Before(r.lastWarning.Add(warnInterval))
+	if r.down || warnedRecently {
+		return
+	}
+
+	r.down = true
+	r.lastWarning = now
+	r.cfg.Log.Warn("arbiter is unreachable; cannot serve leases in fallback mode", "err", err)
 }

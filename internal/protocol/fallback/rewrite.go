@@ -2,38 +2,57 @@ package fallback
 
 import (
 	"errors"
-	"fmt"
-	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/table"
-	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Rewrite makes one read-modify-write change to a shard, retrying for as long as it is driven. Like
-// Shard, it is a deterministic state machine. After a write with an unknown outcome it reads the
-// shard again. This is safe because the change is idempotent and a late duplicate fails its CAS.
+// Rewrite makes one read-modify-write change to a shard, which is a register in the arbiter that
+// holds part of the lease table. Changes of mode use it to prepare every shard: see NewInstall,
+// NewSeal and NewVerify.
+//
+// It reads the register, computes the change and writes it by compare-and-swap (CAS). If another
+// node wrote first, it computes the change again from the new content. After any other failure it
+// backs off and starts over with a read, even if the write may have taken effect. That is safe
+// because the change is idempotent, and a late duplicate fails its CAS. It retries for as long as it
+// is driven.
+//
+// Like Shard, it is a deterministic state machine without I/O. Until Done is true, its driver calls
+// Next, performs the returned action, and reports the result to Loaded or Swapped. It is not safe
+// for concurrent use.
 type Rewrite struct {
-	index, epoch uint32
-	nonce        func() arbiter.Nonce
-	failIfLost   bool // arbiter.ErrDamaged ends the rewrite
-	// change returns the new shard, whether it needs writing, and the result. stamp is the version
-	// that the write will create.
-	change func(found table.Shard, stamp uint64) (after table.Shard, write bool, result []*leases.Lease)
+	index      uint32
+	epoch      uint32               // a shard in a later epoch ends the rewrite
+	nonce      func() arbiter.Nonce // supplies random write IDs and jitter
+	failIfLost bool                 // arbiter.ErrDamaged ends the rewrite instead of being retried
 
-	inflight bool
-	loaded   bool // version and found are valid
-	// newest is the highest version seen.
-	version, newest arbiter.Version
-	found           table.Shard
-	failures        int // consecutive
-	retryAt         clock.Instant
-	lastErr         error
-	done            bool
-	result          []*leases.Lease // from the last call of change
-	err             error
+	// plan computes the change from the register's content. It is called again for each try. stamp
+	// is the version that the write will create.
+	plan func(found table.Shard, stamp uint64) shardChange
+
+	// The register as last seen.
+	loaded  bool            // found can be the base of a CAS; otherwise a read comes first
+	version arbiter.Version // the version of found, and the highest one seen
+	found   table.Shard
+
+	inflight bool          // the driver is performing an action
+	failures int           // requests that have failed or conflicted
+	retryAt  clock.Instant // no action starts before this time
+	lastErr  error         // see LastErr
+
+	// The outcome, which is final once done is true.
+	done   bool
+	result []*leases.Lease // from the last call of plan
+	err    error
+}
+
+// shardChange is what a Rewrite intends to do with the content that it has found.
+type shardChange struct {
+	write  bool            // false if the register needs no change, which ends the rewrite
+	after  table.Shard     // the content to write
+	result []*leases.Lease // what Result returns if this try is the last
 }
 
 // Done reports whether the rewrite has finished.
@@ -49,28 +68,27 @@ func (r *Rewrite) LastErr() error { return r.lastErr }
 
 // Next returns the action to perform now, if any, and the latest time to call Next again.
 func (r *Rewrite) Next(now clock.Instant) (Action, clock.Instant) {
-	switch {
-	case r.done || r.inflight:
+	if r.done || r.inflight {
 		return nil, never
-	case now.Before(r.retryAt):
+	}
+	if now.Before(r.retryAt) {
 		return nil, r.retryAt
-	case !r.loaded:
+	}
+	if !r.loaded {
 		r.inflight = true
 		return Load{}, never
 	}
 
-	after, write, result := r.change(r.found, uint64(r.version)+1)
-	r.result = result
-	if !write {
+	change := r.plan(r.found, uint64(r.version)+1)
+	r.result = change.result
+	if !change.write {
 		r.end(nil)
 		return nil, never
 	}
 
-	data := table.EncodeShard(after)
+	data := table.EncodeShard(change.after)
 	if len(data) > arbiter.MaxData {
-		r.end(&leases.ExhaustedError{
-			Resource: fmt.Sprintf("encoded bytes in shard %d", r.index), Limit: arbiter.MaxData,
-		})
+		r.end(shardFull(r.index))
 		return nil, never
 	}
 
@@ -78,6 +96,7 @@ func (r *Rewrite) Next(now clock.Instant) (Action, clock.Instant) {
 	return Swap{From: r.version, Write: arbiter.Write{Nonce: r.nonce(), Data: data}}, never
 }
 
+// end finishes the rewrite, successfully if err is nil.
 func (r *Rewrite) end(err error) {
 	r.done = true
 	r.err = err
@@ -90,77 +109,69 @@ func (r *Rewrite) end(err error) {
 func (r *Rewrite) Loaded(now clock.Instant, reg arbiter.Register, err error) {
 	r.inflight = false
 	if err != nil {
-		r.fail(now, err)
+		r.failed(now, err)
 		return
 	}
+
 	r.observe(reg)
 }
 
 // Swapped reports the result of a Swap.
 func (r *Rewrite) Swapped(now clock.Instant, err error) {
 	r.inflight = false
-	var conflict *arbiter.ConflictError
-	switch {
-	case err == nil:
+	if err == nil {
 		r.end(nil)
-	case errors.As(err, &conflict):
-		r.failures++
-		if r.failures > 1 {
-			r.retryAt = now.Add(jitter(r.nonce(), conflictBackoff(r.failures-1)))
-		}
-		r.observe(conflict.Found)
-	default:
-		r.loaded = false
-		r.fail(now, err)
+		return
 	}
+
+	var conflict *arbiter.ConflictError
+	if !errors.As(err, &conflict) {
+		r.loaded = false // the write may have taken effect
+		r.failed(now, err)
+		return
+	}
+
+	// A conflict returns the current content, so the first retry can follow at once.
+	r.failures++
+	if r.failures > 1 {
+		backoff := conflictBackoff(r.failures - 1)
+		r.retryAt = now.Add(jitter(r.nonce(), backoff))
+	}
+	r.observe(conflict.Found)
 }
 
-func (r *Rewrite) fail(now clock.Instant, err error) {
+// failed schedules a retry after a failed request, or ends the rewrite if the shard is lost.
+func (r *Rewrite) failed(now clock.Instant, err error) {
 	if r.failIfLost && errors.Is(err, arbiter.ErrDamaged) {
 		r.end(err)
 		return
 	}
+
 	r.lastErr = err
 	r.failures++
-	d := failureBackoff(r.failures)
-	r.retryAt = now.Add(d/2 + jitter(r.nonce(), d/2))
+	backoff := failureBackoff(r.failures)
+	r.retryAt = now.Add(halfJitter(r.nonce(), backoff))
 }
 
-// observe processes the register returned by a read or failed CAS.
+// observe takes the register that a read or a conflicting write returned. It ends the rewrite if
+// that register must not be changed.
 func (r *Rewrite) observe(reg arbiter.Register) {
-	if reg.Version < r.newest {
-		r.end(unavailable(r.index, rolledBack(r.index, r.newest, reg)))
+	if reg.Version < r.version {
+		r.end(unavailable(r.index, rolledBack(r.index, r.version, reg)))
 		return
 	}
 
 	found, err := table.DecodeShard(reg.Data)
-	switch {
-	case err != nil:
+	if err != nil {
 		r.end(unavailable(r.index, unreadable(reg.Version, err)))
-	case found.Epoch > r.epoch:
-		r.end(&SupersededError{Shard: r.index, Epoch: r.epoch, Found: found.Epoch})
-	default:
-		r.loaded = true
-		r.version = reg.Version
-		r.newest = reg.Version
-		r.found = found
+		return
 	}
-}
+	if found.Epoch > r.epoch {
+		r.end(&SupersededError{Shard: r.index, Epoch: r.epoch, Found: found.Epoch})
+		return
+	}
 
-// conflictBackoff is shorter than failureBackoff because a conflict shows that the arbiter is up.
-func conflictBackoff(n int) time.Duration {
-	return retry.Exponential(n-1, 10*time.Millisecond, 320*time.Millisecond)
-}
-
-func failureBackoff(n int) time.Duration {
-	return retry.Exponential(n-1, 100*time.Millisecond, 2*time.Second)
-}
-
-// rolledBack returns the error for a shard whose version decreased. Its tokens could repeat.
-func rolledBack(shard uint32, seen arbiter.Version, reg arbiter.Register) error {
-	return arbiter.RolledBack(fmt.Sprintf("of shard %d", shard), seen, reg.Version)
-}
-
-func unreadable(v arbiter.Version, err error) error {
-	return fmt.Errorf("cannot decode register version %d: %w", v, err)
+	r.loaded = true
+	r.version = reg.Version
+	r.found = found
 }

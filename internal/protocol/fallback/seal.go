@@ -1,44 +1,60 @@
 package fallback
 
 import (
-	"cmp"
-
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 )
 
-// NewSeal returns a Rewrite that moves one shard to the epoch of an import, which blocks writes
-// from earlier epochs (F2). Its result is the leases to import, or none if Raft has served since
-// the shard was written (S12). The leases stay in the shard in case the import fails. A shard that
-// is already at epoch was sealed by an earlier try and is not written again.
+// This file has the two changes to a shard that a failback makes. A failback is the return from
+// fallback mode to Raft. The new leader first verifies that it can read and write every shard in
+// good time. It then starts a new epoch, seals the shards so that no node can change them any more,
+// and imports their leases into the Raft log. See section 6 of docs/design/protocol.md.
+
+// NewSeal returns a Rewrite that moves one shard to epoch, the epoch of an import. That seals it,
+// because nodes do not write a shard that is in a later epoch than their own (F2). The leases stay
+// in the shard in case the import fails.
+//
+// Its result is the leases to import. raftEpoch is the last epoch in Raft mode. If the shard has not
+// been written since, its leases are outdated and the result is empty (S12).
 func NewSeal(
 	index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce, epoch, raftEpoch uint32,
 ) *Rewrite {
-	return &Rewrite{
-		index: index, epoch: epoch, nonce: nonce, failIfLost: true,
-		change: func(found table.Shard, _ uint64) (table.Shard, bool, []*leases.Lease) {
-			sealed := table.MoveShard(set, found, epoch, raftEpoch)
-			current := sealed.Leases
-			if !set.On(rules.ExportCurrent) {
-				current = found.Leases
-			}
-			return sealed, set.On(rules.Sealing) && found.Epoch != epoch, current
-		},
+	plan := func(found table.Shard, _ uint64) shardChange {
+		sealed := table.MoveShard(set, found, epoch, raftEpoch)
+
+		imported := sealed.Leases
+		if !set.On(rules.ExportCurrent) { // only in a test, which then imports outdated leases
+			imported = found.Leases
+		}
+
+		sealedByEarlierTry := found.Epoch == epoch
+		write := set.On(rules.Sealing) && !sealedByEarlierTry
+		return shardChange{write: write, after: sealed, result: imported}
 	}
+
+	return &Rewrite{index: index, epoch: epoch, nonce: nonce, failIfLost: true, plan: plan}
 }
 
-// NewVerify returns a Rewrite that reads one shard and, if it is empty, writes it back unchanged. That
-// costs as much as sealing it (F0). Any later version ends it. Its result is the shard's leases. It
-// does not write those, because their next renewal would conflict and take twice as long.
+// NewVerify returns a Rewrite that rehearses the sealing of one shard, so that a failback that could
+// not finish does not start (F0). It reads the shard and, if that is empty, writes it back unchanged.
+//
+// Its result is the shard's leases. It does not write a shard that has any, because their next
+// renewal would conflict and take twice as long. VerifyAll writes a scratch register instead.
 func NewVerify(index uint32, nonce func() arbiter.Nonce, epoch uint32) *Rewrite {
-	var first uint64
-	return &Rewrite{
-		index: index, epoch: epoch, nonce: nonce, failIfLost: true,
-		change: func(found table.Shard, stamp uint64) (table.Shard, bool, []*leases.Lease) {
-			first = cmp.Or(first, stamp)
-			return found, stamp == first && len(found.Leases) == 0, found.Leases
-		},
+	var firstStamp uint64 // 0 before the first read; stamps start at 1
+
+	plan := func(found table.Shard, stamp uint64) shardChange {
+		if firstStamp == 0 {
+			firstStamp = stamp
+		}
+
+		// Any later version shows that the shard can be written, so there is no need to try again.
+		writtenSince := stamp != firstStamp
+		write := len(found.Leases) == 0 && !writtenSince
+		return shardChange{write: write, after: found, result: found.Leases}
 	}
+
+	return &Rewrite{index: index, epoch: epoch, nonce: nonce, failIfLost: true, plan: plan}
 }

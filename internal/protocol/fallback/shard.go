@@ -1,7 +1,6 @@
 package fallback
 
 import (
-	"encoding/binary"
 	"math"
 	"time"
 
@@ -19,96 +18,121 @@ const (
 	maxQueue = 16384
 	// maxBatch limits the ops per write.
 	maxBatch = 1024
-	// maxRetryPeriod limits the retries of a renewal, because its client may be gone.
-	maxRetryPeriod = 5 * time.Second
-	// batchDelay is how long an op on an idle shard waits for others to share its write.
-	batchDelay = 2 * time.Millisecond
-	// Other nodes write the shard too, so it is polled while it has waiters or leases.
-	pollWithWaiters = 2 * time.Second
-	pollWithLeases  = 5 * time.Second
-	// minPollWithWaiters is the first interval while clients wait for a new lease. See waiterPoll.
-	minPollWithWaiters = 20 * time.Millisecond
 )
 
 // never is the wake time of a machine that needs no timer.
 const never = clock.Instant(math.MaxInt64)
 
-// Shard serves one shard on one node. Other nodes may serve it at the same time. It is a
-// deterministic state machine: after calling any other method, the driver calls Next and performs
-// the returned action. It is not safe for concurrent use.
+var errNotServed = &leases.UnavailableError{Reason: "this node is not serving in fallback mode"}
+
+// Shard serves one shard of the lease table on one node. The shard is stored in one register of the
+// arbiter, and other nodes may serve it at the same time.
 //
-// Responses are linearizable (N5). An op completes when the CAS that contains it succeeds, or, if
-// it changes nothing, when a read started after its arrival confirms the cached version. A
-// successful CAS counts as such a read.
+// The simple design would read the register for each op, apply the op, and write the result by
+// compare-and-swap (CAS). But the arbiter is distant and serves few requests per second. So a Shard
+// caches the register, queues the ops and writes many at once. If the cache was stale, the CAS fails
+// and returns the current content, and the ops are applied again. No node tells another about its
+// writes, so a Shard also polls the register.
+//
+// A Shard is a deterministic state machine without I/O. After calling any other method, its driver
+// calls Next, performs the returned action (a read or a CAS), and reports the result to Loaded or
+// Swapped. It is not safe for concurrent use.
+//
+// It keeps these invariants:
+//
+//   - At most one action is in flight. Actions are numbered from 1, and each request records the
+//     latest number at its arrival. A higher number thus means that an action started later.
+//   - Responses are linearizable (N5). An op completes when the CAS that contains it succeeds. If it
+//     changes nothing, it can also complete when a read that started after its arrival confirms the
+//     cached version. A successful CAS counts as such a read.
+//   - The cache holds only what the register has held, moved to the current epoch. Ops are applied
+//     to a copy.
+//   - A shard that is found in a later epoch is not served.
 type Shard struct {
 	index  uint32
 	shards leases.Shards
 	rules  rules.Set
-	nonce  func() arbiter.Nonce
+	nonce  func() arbiter.Nonce // the only source of randomness
 
-	cfg             EpochConfig
-	supersededBy    uint32 // later epoch found in the register; 0 if none
-	lastGraceAction uint64 // last action started before the end of the grace period was known
+	cfg          EpochConfig
+	supersededBy uint32 // later epoch found in the register; 0 if none
 
-	// Cached state of the register.
-	usable      bool // version can be the base of a CAS
-	lost        bool // the outcome of the last write is unknown
-	version     arbiter.Version
-	newest      arbiter.Version // highest version seen
-	found       table.Shard
-	decodeErr   error         // if not nil, found is invalid
-	confirmed   uint64        // last action that confirmed version
-	confirmedAt clock.Instant // when that action started
+	// lastGraceAction is the last action that started before this node knew that the grace period
+	// had ended. Until it knows, this is the last action before the epoch.
+	lastGraceAction uint64
 
-	view       table.Shard // found, moved to the current epoch
-	known      map[string]observation
-	nextExpiry clock.Instant   // earliest expiry of a lease in view
-	reclaimed  map[string]bool // names that this node has restored; a client could release them and start again
+	// The cached state of the register.
+	cacheValid   bool            // version can be the base of a CAS; otherwise a read comes first
+	writeUnknown bool            // the outcome of the last write is unknown, so a read is due
+	version      arbiter.Version // the version in the cache
+	newest       arbiter.Version // highest version seen in any epoch; a lower one is a rollback
+	decodeErr    error           // why version cannot be decoded, or nil; view is then outdated
+	confirmedBy  uint64          // last action that showed the register to be at version
+	confirmedAt  clock.Instant   // when that action started
+	lastRead     clock.Instant   // when it ended; the next poll counts from here
 
-	queue      []*request
-	ahead      map[string]bool       // the names with a pending op from queueAhead
-	aheadOf    map[*quotas.Quota]int // their number
-	reads      []read
-	delayReads bool // reads may wait for the next write
-	responsive bool
-	inflight   *pendingAction // nil if idle
-	actions    uint64         // number of actions started
+	// The leases in the cache (see view.go).
+	view       table.Shard            // the register's content, moved to the current epoch
+	known      map[string]observation // the leases in view by name; nil until the epoch's first read
+	nextExpiry clock.Instant          // earliest expiry of a lease in view, or never
 
-	awaited      map[string]bool // names that clients wait for
-	awaitedGrant clock.Instant   // the latest observation.remoteGrant of a lease that had waiters, or 0
+	// reclaimed holds the names that a write by this node has restored. Only the first reclaim of a
+	// name bypasses the rate limits, because a client could release and reclaim it without end.
+	reclaimed map[string]bool
 
-	batching   bool
-	batchUntil clock.Instant // when the current batch stops waiting for more ops
-	started    bool          // servedFrom and lastRead are set
-	servedFrom clock.Instant // when this node started to serve the epoch
-	lastRead   clock.Instant // when version was last confirmed
+	// The requests, and the action that serves them.
+	queue    []*request            // ops that are not in flight, in the order of application
+	reads    []read                // callers of Read
+	ahead    map[string]bool       // the names with a pending op that queueAhead put first
+	aheadOf  map[*quotas.Quota]int // the number of those names for each quota
+	inflight *pendingAction        // nil if idle
+	actions  uint64                // number of actions started
+
+	// Hints from the driver.
+	delayReads bool            // reads may wait for the next write instead of starting an action
+	responsive bool            // see SetResponsive
+	awaited    map[string]bool // names that clients wait for
+
+	// awaitedGrant is the latest observation.remoteGrant of a lease that had waiters, or 0 if there
+	// was none. See waiterPoll.
+	awaitedGrant clock.Instant
+
+	// When the next action may start (see step.go).
+	started    bool          // the driver has asked for an action in this epoch
+	servedFrom clock.Instant // when it first did; valid if started
+	batching   bool          // the queued ops have begun their batch delay
+	batchUntil clock.Instant // when that delay ends; valid if batching
 	retryAt    clock.Instant // no action starts before this time
-	conflicts  int           // consecutive
-	failures   int           // consecutive
+	conflicts  int           // writes in a row that lost to another node's
+	failures   int           // actions in a row that failed for another reason
 
+	// The pacing of writes (see pace.go).
 	wroteAt        clock.Instant // end of this node's last successful write
 	roundTrip      time.Duration // duration of that write
 	burstFrom      clock.Instant // end of its first write since it last paused
-	contendedUntil clock.Instant // see contentionWindow
+	contendedUntil clock.Instant // until then, another node counts as a writer of the shard
 }
 
 // request is a queued or in-flight op.
 type request struct {
-	op    table.Op
-	done  func(table.Result, error)
-	after uint64 // only actions with a higher number can complete it
+	op           table.Op
+	done         func(table.Result, error)
+	arrivedAfter uint64 // the latest action at its arrival; only later ones can complete it
 
-	failedAt clock.Instant // of the first try that failed, or 0
+	failedAt clock.Instant // when a try first failed; 0 if none has
 	unknown  bool          // an earlier try may have taken effect
 
-	// Outcome of the latest try.
+	// The outcome of the latest try, which is tentative until an action confirms it.
 	result  table.Result
 	err     error
-	changes bool
+	changes bool // the op changed the table
 }
 
+// respond completes req with the outcome of its latest try.
 func (req *request) respond() { req.done(req.result, req.err) }
 
+// reject fails req. If an earlier try may have taken effect, the error says that the outcome is
+// unknown, because err would imply that nothing has changed.
 func (req *request) reject(err error) {
 	if req.unknown {
 		err = errs.Errorf(leases.ErrUnknownOutcome, "%v: %v", leases.ErrUnknownOutcome, err)
@@ -116,78 +140,91 @@ func (req *request) reject(err error) {
 	req.done(table.Result{}, err)
 }
 
+// read is a caller of Read that waits for the cache to be refreshed.
 type read struct {
-	done  func(error)
-	after uint64
+	done         func(error)
+	arrivedAfter uint64 // as in request
 }
 
 // pendingAction is a Load or Swap in flight.
 type pendingAction struct {
 	number uint64
-	epoch  uint32
+	epoch  uint32 // the epoch that was served when it started
 
 	// Set only for a Swap.
-	from     arbiter.Version
-	nonce    arbiter.Nonce
-	requests []*request
-	table    *table.Table // as written
+	from     arbiter.Version // the version that it replaces
+	nonce    arbiter.Nonce   // identifies this write in the register
+	requests []*request      // the ops that it contains
+	table    *table.Table    // the shard as written
 }
 
 // NewShard returns the Shard with the given index. nonce supplies random write IDs and jitter.
 func NewShard(index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce) *Shard {
 	return &Shard{
-		index: index, shards: shards, rules: set, nonce: nonce, nextExpiry: never,
-		ahead: map[string]bool{}, aheadOf: map[*quotas.Quota]int{}, reclaimed: map[string]bool{},
-		awaited: map[string]bool{},
+		index:      index,
+		shards:     shards,
+		rules:      set,
+		nonce:      nonce,
+		nextExpiry: never,
+		reclaimed:  map[string]bool{},
+		ahead:      map[string]bool{},
+		aheadOf:    map[*quotas.Quota]int{},
+		awaited:    map[string]bool{},
 	}
 }
 
 // Serve sets the epoch to serve. The zero EpochConfig stops serving, and other earlier epochs are
 // ignored. A change of epoch clears the cache and fails queued requests with leases.ErrUnavailable.
-func (s *Shard) Serve(r EpochConfig) {
-	switch {
-	case r.Epoch == s.cfg.Epoch:
-		if r.GraceDone && !s.cfg.GraceDone {
-			s.lastGraceAction = s.actions
-		}
-		r.GraceDone = r.GraceDone || s.cfg.GraceDone
-		s.cfg = r
+func (s *Shard) Serve(cfg EpochConfig) {
+	if cfg.Epoch == s.cfg.Epoch {
+		s.updateEpoch(cfg)
 		return
-	case r.Epoch != 0 && r.Epoch < s.cfg.Epoch:
+	}
+	if cfg.Epoch != 0 && cfg.Epoch < s.cfg.Epoch {
 		return
 	}
 
-	old := s.cfg.Epoch
-	s.cfg = r
+	oldEpoch := s.cfg.Epoch
+	s.cfg = cfg
 	s.lastGraceAction = s.actions
-	if s.supersededBy <= r.Epoch {
+	if s.supersededBy <= cfg.Epoch {
 		s.supersededBy = 0
 	}
 
 	s.clearCache()
-	s.rejectAll(s.epochEndedError(old))
+	s.rejectAll(s.epochEndedError(oldEpoch))
 }
 
-// epochEndedError returns the error for a request that was queued in epoch old.
-func (s *Shard) epochEndedError(old uint32) error {
+// updateEpoch takes new settings for the current epoch.
+func (s *Shard) updateEpoch(cfg EpochConfig) {
+	if s.cfg.GraceDone {
+		cfg.GraceDone = true // the grace period never resumes within an epoch
+	} else if cfg.GraceDone {
+		s.lastGraceAction = s.actions
+	}
+	s.cfg = cfg
+}
+
+// epochEndedError returns the error for a request that was queued in oldEpoch.
+func (s *Shard) epochEndedError(oldEpoch uint32) error {
 	if s.cfg.Epoch == 0 {
 		return errNotServed
 	}
-	return &SupersededError{Shard: s.index, Epoch: old, Found: s.cfg.Epoch}
+	return &SupersededError{Shard: s.index, Epoch: oldEpoch, Found: s.cfg.Epoch}
 }
-
-var errNotServed = &leases.UnavailableError{Reason: "this node is not serving in fallback mode"}
 
 // Superseded returns the register's epoch if it is later than the one being served, or 0.
 func (s *Shard) Superseded() uint32 { return s.supersededBy }
 
+// clearCache forgets the leases and the backoff of an epoch that has ended.
 func (s *Shard) clearCache() {
-	s.usable = false
-	s.lost = false
-	s.started = false
+	s.cacheValid = false
+	s.writeUnknown = false
 	s.view = table.Shard{}
 	s.known = nil
 	s.nextExpiry = never
+
+	s.started = false
 	s.retryAt = 0
 	s.conflicts = 0
 	s.failures = 0
@@ -204,20 +241,20 @@ func (s *Shard) clearCache() {
 // Other errors match leases.ErrUnavailable, leases.ErrUnknownOutcome, leases.ErrExhausted or, for a
 // TTL above the ceiling, leases.ErrInvalid.
 func (s *Shard) Propose(op table.Op, done func(table.Result, error)) {
-	req := &request{op: op, done: done, after: s.actions}
+	req := &request{op: op, done: done, arrivedAfter: s.actions}
 	if err := s.checkServing(); err != nil {
 		req.reject(err)
 		return
 	}
-	if s.Queued() >= maxBatch && s.queueAhead(req) {
-		return
-	}
-	if s.Queued() >= maxQueue {
-		req.reject(&leases.ExhaustedError{Resource: "queued ops per shard", Limit: maxQueue})
-		return
-	}
 
-	s.queue = append(s.queue, req)
+	switch {
+	case s.Queued() >= maxBatch && s.mayQueueAhead(op):
+		s.queueAhead(req)
+	case s.Queued() >= maxQueue:
+		req.reject(&leases.ExhaustedError{Resource: "queued ops per shard", Limit: maxQueue})
+	default:
+		s.queue = append(s.queue, req)
+	}
 }
 
 // Read calls done when an action started after this call has refreshed the cache or has failed.
@@ -226,7 +263,8 @@ func (s *Shard) Read(done func(error)) {
 		done(err)
 		return
 	}
-	s.reads = append(s.reads, read{done, s.actions})
+
+	s.reads = append(s.reads, read{done: done, arrivedAfter: s.actions})
 }
 
 // checkServing returns an error if the shard does not accept requests.
@@ -244,13 +282,6 @@ func (s *Shard) supersededError() error {
 	return &SupersededError{Shard: s.index, Epoch: s.cfg.Epoch, Found: s.supersededBy}
 }
 
-func (s *Shard) inflightOps() int {
-	if s.inflight == nil {
-		return 0
-	}
-	return len(s.inflight.requests)
-}
-
 // SetHasWaiters sets whether any client waits for name, which speeds up polling.
 func (s *Shard) SetHasWaiters(name string, waiting bool) {
 	if !waiting {
@@ -262,15 +293,20 @@ func (s *Shard) SetHasWaiters(name string, waiting bool) {
 	s.noteAwaitedGrant(name)
 }
 
-// SetResponsive sets whether the arbiter has recently responded to this node, perhaps for another shard.
-// Renewals and reclaims are then retried after a failure.
+// SetResponsive sets whether the arbiter has recently responded to this node, perhaps for another
+// shard. Renewals and reclaims are then retried after a failure.
 func (s *Shard) SetResponsive(responsive bool) { s.responsive = responsive }
 
 // Unreadable returns the error from decoding the register, or nil.
 func (s *Shard) Unreadable() error { return s.decodeErr }
 
 // Queued returns the number of queued and in-flight ops.
-func (s *Shard) Queued() int { return len(s.queue) + s.inflightOps() }
+func (s *Shard) Queued() int {
+	if s.inflight == nil {
+		return len(s.queue)
+	}
+	return len(s.queue) + len(s.inflight.requests)
+}
 
 // Find returns the cached lease for name, or nil.
 func (s *Shard) Find(name string) *leases.Lease { return s.known[name].lease }
@@ -284,15 +320,11 @@ func (s *Shard) rejectAll(err error) {
 	reads := s.reads
 	s.queue = nil
 	s.reads = nil
+
 	for _, req := range queue {
 		req.reject(err)
 	}
 	for _, r := range reads {
 		r.done(err)
 	}
-}
-
-// jitter maps nonce to a duration in [0, d).
-func jitter(nonce arbiter.Nonce, d time.Duration) time.Duration {
-	return time.Duration(float64(d) * float64(binary.BigEndian.Uint32(nonce[:4])) / (1 << 32))
 }

@@ -10,41 +10,43 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
+// This file maintains a Shard's view, which is its cached copy of the leases, and expires them.
+//
+// Any node may renew a lease, and the nodes' clocks cannot be compared, so the register holds no
+// deadlines. Instead each lease has a stamp: the register version of its last grant, renewal or
+// reclaim. A node expires a lease once it has itself seen the same stamp for a whole TTL. See
+// "Expiry by observation" in docs/design/protocol.md.
+
 // observation records when this node first saw a lease's current stamp.
 type observation struct {
 	lease   *leases.Lease
-	first   clock.Instant // end of the first action that returned the stamp
+	first   clock.Instant // when the TTL starts: normally the end of the first action that showed the stamp
 	renewed bool          // this node has seen the lease with an earlier stamp
 
-	// remoteGrant is when this node first saw the lease, if another node granted it in this epoch. Otherwise it
-	// is 0, because the lease is old or will probably be released here.
+	// remoteGrant is when this node first saw the lease, if another node granted it in this epoch.
+	// Such a lease may soon be released there, which only a poll can show (see waiterPoll). It is 0
+	// for other leases, which are old or will probably be released through this node.
 	remoteGrant clock.Instant
 }
 
-// setView replaces the cached view and returns events for the leases in the old one. t is the table
-// that this node wrote, or nil after a read.
-func (s *Shard) setView(now clock.Instant, view table.Shard, t *table.Table) []Event {
-	written := t != nil
+// expiry returns when the stamp will have been unchanged for the TTL plus clock drift.
+func (o observation) expiry() clock.Instant { return o.first.Add(leases.AddDrift(o.lease.TTL)) }
+
+// setView replaces the cached view, and returns what has happened to the leases in the old one.
+// written is the table that this node wrote, or nil after a read.
+func (s *Shard) setView(now clock.Instant, view table.Shard, written *table.Table) []Event {
 	known := make(map[string]observation, len(view.Leases))
-	for _, l := range view.Leases {
-		seen := observation{lease: l, first: now, remoteGrant: s.remoteGrant(l, now, written)}
-		if was, ok := s.known[l.Name]; ok && s.unchanged(was.lease, l) {
-			seen.first = was.first
-			seen.renewed = was.renewed
-		} else if ok {
-			seen.renewed = was.lease.Token == l.Token
-		} else if l.Stamp == installedStamp && s.started {
-			seen.first = s.servedFrom // its last renewal preceded the epoch
-		}
-		known[l.Name] = seen
+	for _, lease := range view.Leases {
+		known[lease.Name] = s.observeLease(lease, now, written != nil)
 	}
 
 	var events []Event
-	for _, l := range s.view.Leases {
-		switch next := known[l.Name].lease; {
-		case next == nil || next.Token != l.Token:
-			events = append(events, Gone{Lease: l, Reason: endReason(t, l), Next: next})
-		case next.Broken && !l.Broken:
+	for _, old := range s.view.Leases {
+		next := known[old.Name].lease
+		switch {
+		case next == nil || next.Token != old.Token:
+			events = append(events, Gone{Lease: old, Reason: endReason(written, old), Next: next})
+		case next.Broken && !old.Broken:
 			events = append(events, Broken{next})
 		}
 	}
@@ -58,15 +60,35 @@ func (s *Shard) setView(now clock.Instant, view table.Shard, t *table.Table) []E
 	return events
 }
 
-// remoteGrant returns observation.remoteGrant for a lease that this node has just read or written.
-func (s *Shard) remoteGrant(l *leases.Lease, now clock.Instant, written bool) clock.Instant {
-	if was, ok := s.known[l.Name]; ok && was.lease.Token == l.Token {
-		return was.remoteGrant
+// observeLease returns the observation of a lease that this node has just read or written. It
+// compares the lease with the old view.
+func (s *Shard) observeLease(lease *leases.Lease, now clock.Instant, written bool) observation {
+	seen := observation{lease: lease, first: now}
+	previous, cached := s.known[lease.Name]
+
+	if cached && previous.lease.Token == lease.Token {
+		seen.remoteGrant = previous.remoteGrant
+
+		// Stamps never repeat, so an equal one proves that there was no renewal in between (S15).
+		if s.rules.On(rules.Observation) && previous.lease.Stamp != lease.Stamp {
+			seen.renewed = true
+		} else {
+			seen.first = previous.first
+			seen.renewed = previous.renewed
+		}
+		return seen
 	}
-	if written || l.Token.Epoch() < s.cfg.Epoch {
-		return 0
+
+	// The lease is new to this node.
+	if !written && lease.Token.Epoch() >= s.cfg.Epoch {
+		seen.remoteGrant = now
 	}
-	return now
+
+	// A lease that an install has copied from Raft was last renewed before this epoch began.
+	if !cached && lease.Stamp == installedStamp && s.started {
+		seen.first = s.servedFrom
+	}
+	return seen
 }
 
 // noteAwaitedGrant updates awaitedGrant for a name that has waiters.
@@ -74,19 +96,15 @@ func (s *Shard) noteAwaitedGrant(name string) {
 	s.awaitedGrant = max(s.awaitedGrant, s.known[name].remoteGrant)
 }
 
-// unchanged reports whether l is the same lease as was, with no renewal or reclaim in between.
-func (s *Shard) unchanged(was, l *leases.Lease) bool {
-	renewed := s.rules.On(rules.Observation) && was.Stamp != l.Stamp // stamps never repeat (S15)
-	return was.Token == l.Token && !renewed
-}
-
-// endReason returns why l ended. The reason is known only if this node ended it.
-func endReason(t *table.Table, l *leases.Lease) leases.EndReason {
-	if t == nil {
+// endReason returns why a lease ended. The register does not store that, so it is known only if
+// this node ended the lease in the table that it has written.
+func endReason(written *table.Table, lease *leases.Lease) leases.EndReason {
+	if written == nil {
 		return leases.ReasonUnknown
 	}
-	e, _ := t.Ended(l.Name, l.Token)
-	return e.Reason
+
+	ended, _ := written.Ended(lease.Name, lease.Token)
+	return ended.Reason
 }
 
 func (s *Shard) updateNextExpiry() {
@@ -96,38 +114,42 @@ func (s *Shard) updateNextExpiry() {
 	}
 }
 
-// expiry returns when the stamp will have been unchanged for the TTL plus clock drift.
-func (o observation) expiry() clock.Instant { return o.first.Add(leases.AddDrift(o.lease.TTL)) }
-
-// expire removes overdue leases from t. No final read is needed: the CAS starts after now and
-// succeeds only if the stamps are still unchanged. As in Raft mode, expiry precedes the other ops
-// in the batch, so a lease is never renewed after its deadline.
+// expire removes overdue leases from t, which is about to be written. No final read is needed: the
+// compare-and-swap starts after now and succeeds only if the stamps are still unchanged. As in Raft
+// mode, expiry precedes the other ops in the batch, so a lease is never renewed after its deadline.
 func (s *Shard) expire(t *table.Table, now clock.Instant) {
 	if now.Before(s.nextExpiry) {
 		return
 	}
+
 	for _, l := range s.view.Leases {
-		if !now.Before(s.known[l.Name].expiry()) {
-			t.Apply(table.Op{Kind: table.KindExpire, Epoch: t.Epoch(), Name: l.Name, Token: l.Token, Stamp: l.Stamp})
+		if now.Before(s.known[l.Name].expiry()) {
+			continue
 		}
+		t.Apply(table.Op{Kind: table.KindExpire, Epoch: t.Epoch(), Name: l.Name, Token: l.Token, Stamp: l.Stamp})
 	}
 }
 
-// HasUnrenewed reports whether the shard may hold a lease that has been neither renewed nor expired since it was
-// installed, and whose TTL is at most maxTTL. It uses the cache, which polls refresh while the result is true.
+// HasUnrenewed reports whether the shard may hold a lease that has been neither renewed nor expired
+// since it was installed, and whose TTL is at most maxTTL. A failback to Raft waits for such leases
+// (V35). The answer comes from the cache, which polls refresh for as long as it is true.
 func (s *Shard) HasUnrenewed(maxTTL time.Duration) bool {
 	if s.mayMissInstall() {
 		return true
 	}
+
 	return slices.ContainsFunc(s.view.Leases, func(l *leases.Lease) bool {
 		return l.Stamp == installedStamp && l.TTL <= maxTTL
 	})
 }
 
-// mayMissInstall reports whether an install may have added leases since the cache was last confirmed.
-func (s *Shard) mayMissInstall() bool { return s.confirmed <= s.lastGraceAction && !s.view.Closed }
+// mayMissInstall reports whether an install may have added leases since the cache was last
+// confirmed. An install leaves a closed shard alone, and nodes stop installing when the grace period
+// ends.
+func (s *Shard) mayMissInstall() bool { return s.confirmedBy <= s.lastGraceAction && !s.view.Closed }
 
 // Fill returns the size in bytes of the cached leases.
 func (s *Shard) Fill() uint32 {
-	return table.OpenShard(rules.Set{}, s.view, s.index, s.shards, 0).Fill()[0]
+	t := table.OpenShard(rules.Set{}, s.view, s.index, s.shards, 0)
+	return t.Fill()[0] // one element per shard, and t has only this one
 }
