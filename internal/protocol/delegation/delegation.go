@@ -1,7 +1,13 @@
 // Package delegation is the state machine of a node that holds a domain (section 9 of
-// docs/design/protocol.md). It acquires, renews and reclaims the domain like any client, requests
-// token blocks, and decides what the node may grant. It does no I/O, so the node and the simulator
-// can share it.
+// docs/design/protocol.md).
+//
+// A domain is the first part of a name such as @jobs/42. One node, the delegate, holds the domain as
+// an ordinary replicated lease, which is called the delegation. It then grants the domain's names from
+// its own memory, without a round trip. Their fencing tokens come from blocks that it reserves in the
+// cluster.
+//
+// The machine acquires, renews and reclaims the delegation like any client, requests token blocks,
+// and decides what the node may grant. It does no I/O, so the node and the simulator can share it.
 package delegation
 
 import (
@@ -17,24 +23,32 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
+const (
+	// blockGrowth is how much larger each token block is than the last, so that a busy domain soon
+	// needs few requests.
+	blockGrowth = 4
+	// retriesPerInterval is how often a failed request is retried in one Config.RenewInterval.
+	retriesPerInterval = 10
+)
+
 // Config describes one delegation.
 type Config struct {
 	Domain        string
-	TTL           time.Duration
+	TTL           time.Duration // of the delegation
 	RenewInterval time.Duration
-	Owner         leases.Owner
-	Attributes    []byte
-	Replaces      tokens.Token // the delegation that was handed over (D5), or 0
-	NewID         func() leases.ID
-	Rules         rules.Set
+	Owner         leases.Owner     // describes this node
+	Attributes    []byte           // stored with the delegation, so that others can find this node
+	Replaces      tokens.Token     // the delegation that another node handed over (D5), or 0
+	NewID         func() leases.ID // returns a random ID
+	Rules         rules.Set        // lets a test disable a safety rule
 }
 
 // Request is an op on the domain, for whichever node is serving. Its kind is Delegate, Renew,
 // Reclaim, Reserve or Release.
 type Request struct {
 	Op    table.Op
-	Proof leases.Proof // for a reclaim
-	sent  clock.Instant
+	Proof leases.Proof  // for a reclaim
+	sent  clock.Instant // when Next returned it; a renewal counts from then
 }
 
 // Response is the result of a Request. The errors are those of leases.Session.
@@ -44,32 +58,47 @@ type Response struct {
 	Err   error
 }
 
-// Machine tracks one delegation from its first request to its end. It is not safe for concurrent
-// use.
+// Machine tracks one delegation from its first request to its end. Its driver calls Next, sends the
+// request, and passes the response to Handle. It is not safe for concurrent use.
+//
+// The domain's leases exist only in the delegate's memory, so the next delegate may know nothing of
+// them. Safety therefore rests on one invariant: none of them outlasts the delegation. Covers checks
+// that for each grant and renewal (D2), and Release keeps the delegation while any remain (D4). A
+// Machine that has ended never holds the domain again.
 type Machine struct {
-	cfg              Config
-	session, attempt leases.ID
-	lease            holder.Holder
-	grant            leases.Grant
+	cfg     Config
+	session leases.ID     // identifies this node as the delegation's holder
+	attempt leases.ID     // makes retries of the Delegate request idempotent
+	lease   holder.Holder // decides whether the delegation is valid
+	grant   leases.Grant  // has the proof that a reclaim needs; zero until granted
 
-	renewAt, retryAt, reserveAt clock.Instant
-	reclaimEpoch                uint32 // not 0 while a reclaim is due
-	blockSize                   uint32 // of the last request
-	exhausted                   error  // why the last Reserve got no tokens, or nil
+	retryAt   clock.Instant // after a failure, no request is sent before this time
+	renewAt   clock.Instant // when the next renewal is due; 0 until the delegation is first valid
+	reserveAt clock.Instant // after the tokens ran out, no Reserve is sent before this time
+
+	reclaimEpoch uint32 // the epoch of a takeover that requires a reclaim; 0 if none is due
+	blockSize    uint32 // of the last block that was requested successfully
+	exhausted    error  // why the last Reserve got no tokens, or nil
 }
 
 var errStopped = errors.New("the delegate has stopped")
 
 // New returns a Machine that has not requested its domain yet.
-func New(c Config) *Machine {
-	// The IDs exist only in memory, so a restarted node waits like any other (D1).
+func New(cfg Config) *Machine {
+	// The IDs exist only in memory. A restarted node has forgotten the domain's leases, so it must
+	// not resume its delegation, and waits for it like any other node (D1).
 	m := &Machine{
-		cfg: c, session: c.NewID(), attempt: c.NewID(), lease: holder.New(c.Domain, c.TTL, c.Rules),
+		cfg:       cfg,
+		session:   cfg.NewID(),
+		attempt:   cfg.NewID(),
+		lease:     holder.New(cfg.Domain, cfg.TTL, cfg.Rules),
 		blockSize: table.FirstBlock,
 	}
-	if !c.Rules.On(rules.DelegationAttempt) {
+
+	// A test can make the IDs survive a restart, to show that this is unsafe.
+	if !cfg.Rules.On(rules.DelegationAttempt) {
 		m.session = leases.ID{1}
-		copy(m.session[1:], c.Owner.Label)
+		copy(m.session[1:], cfg.Owner.Label)
 		m.attempt = m.session
 	}
 	return m
@@ -88,40 +117,53 @@ func (m *Machine) Err() error { return m.lease.Err() }
 func (m *Machine) Exhausted() error { return m.exhausted }
 
 // Next returns the request to send now. If there is none, it returns when to call again, unless Err
-// is set. Call Handle, with an error if necessary, before calling Next again.
+// is set. needTokens asks for another block. Call Handle, with an error if necessary, before calling
+// Next again.
 func (m *Machine) Next(now clock.Instant, needTokens bool) (*Request, clock.Instant) {
 	m.lease.CheckExpiry(now)
-	switch {
-	case m.Err() != nil:
+	if m.Err() != nil {
 		return nil, now
-	case now.Before(m.retryAt):
+	}
+	if now.Before(m.retryAt) {
 		return nil, m.retryAt
+	}
+
+	// Getting and keeping the delegation comes first.
+	switch {
 	case m.lease.Stage() == holder.Waiting:
 		m.lease.Attempted(now)
-		r := m.request(table.KindDelegate, now)
-		r.Op.Token = m.cfg.Replaces
-		return r, now
+		req := m.request(table.KindDelegate, now)
+		req.Op.Token = m.cfg.Replaces
+		return req, now
+
 	case m.reclaimEpoch != 0:
-		r := m.request(table.KindReclaim, now)
-		r.Op.Epoch = m.reclaimEpoch
-		r.Op.AcquiredAt = m.grant.AcquiredAt
-		r.Proof = m.grant.Proof
-		return r, now
+		req := m.request(table.KindReclaim, now)
+		req.Op.Epoch = m.reclaimEpoch
+		req.Op.AcquiredAt = m.grant.AcquiredAt
+		req.Proof = m.grant.Proof
+		return req, now
+
 	case !now.Before(m.renewAt):
 		return m.request(table.KindRenew, now), now
-	case !needTokens:
+	}
+
+	if !needTokens {
 		return nil, m.renewAt
-	case now.Before(m.reserveAt):
+	}
+	if now.Before(m.reserveAt) {
 		return nil, min(m.renewAt, m.reserveAt)
 	}
 
-	r := m.request(table.KindReserve, now)
-	r.Op.Count = min(4*m.blockSize, table.MaxBlock) // a busy domain soon needs few requests
-	return r, now
+	req := m.request(table.KindReserve, now)
+	req.Op.Count = min(blockGrowth*m.blockSize, table.MaxBlock)
+	return req, now
 }
 
+// request returns a request of the given kind, with the fields that do not depend on the occasion.
 func (m *Machine) request(kind table.Kind, now clock.Instant) *Request {
 	op := table.Op{Kind: kind, Name: m.cfg.Domain, Session: m.session, Token: m.lease.Token()}
+
+	// These two create the lease in the cluster, so they must describe it.
 	if kind == table.KindDelegate || kind == table.KindReclaim {
 		op.Attempt = m.attempt
 		op.TTL = m.cfg.TTL
@@ -131,83 +173,121 @@ func (m *Machine) request(kind table.Kind, now clock.Instant) *Request {
 	return &Request{Op: op, sent: now}
 }
 
-// Handle records the response to a request, which may be late or duplicated. It returns a block
-// for the domain's table, which may be empty.
-func (m *Machine) Handle(r *Request, resp Response, now clock.Instant) table.Block {
-	grace, inGrace := errors.AsType[*leases.GraceError](resp.Err)
-	definite := !errors.Is(resp.Err, leases.ErrUnknownOutcome)
-	switch {
-	case resp.Err == nil:
-		return m.succeeded(r, resp, now)
-	case r.Op.Kind == table.KindDelegate:
-		m.notGranted(resp.Err, now)
-	case definite && errors.Is(resp.Err, leases.ErrNotHeld):
-		m.lease.Rejected(resp.Err, now)
-	case inGrace && grace.Epoch > r.Op.Epoch && m.lease.Reclaim(grace.Epoch, now) == holder.SendReclaim:
-		m.reclaimEpoch = grace.Epoch
+// Handle records the response to a request, which may be late or duplicated. It returns a block of
+// tokens for the domain's table, which may be empty.
+func (m *Machine) Handle(req *Request, resp Response, now clock.Instant) table.Block {
+	if resp.Err != nil {
+		m.failed(req, resp.Err, now)
 		return table.Block{}
-	case definite && r.Op.Kind == table.KindReserve && errors.Is(resp.Err, leases.ErrExhausted):
-		m.exhausted, m.reserveAt = resp.Err, now.Add(m.cfg.RenewInterval)
-	default:
-		m.lease.RenewFailed(resp.Err)
-		m.reclaimEpoch = 0 // a renewal finds out whether the grace period has ended
 	}
-
-	m.retryAt = now.Add(m.cfg.RenewInterval / 10)
-	return table.Block{}
+	return m.succeeded(req, resp, now)
 }
 
-func (m *Machine) succeeded(r *Request, resp Response, now clock.Instant) table.Block {
-	switch r.Op.Kind {
+// succeeded is Handle for a response without an error.
+func (m *Machine) succeeded(req *Request, resp Response, now clock.Instant) table.Block {
+	switch req.Op.Kind {
 	case table.KindDelegate:
-		switch m.lease.Granted(resp.Grant, now) {
-		case holder.Ignore:
+		action := m.lease.Granted(resp.Grant, now)
+		if action == holder.Ignore {
 			return table.Block{} // the block may belong to another grant of this attempt
-		case holder.Extend:
+		}
+
+		// If the grant needs confirmation instead, a renewal stays due at once.
+		if action == holder.Extend {
 			m.renewAt = m.lease.SentAt().Add(m.cfg.RenewInterval)
 		}
 		m.grant = resp.Grant
+
 	case table.KindRenew, table.KindReclaim:
-		if m.lease.Renewed(r.sent, now) == holder.Extend {
-			m.renewAt = r.sent.Add(m.cfg.RenewInterval)
+		action := m.lease.Renewed(req.sent, now)
+		if action == holder.Extend {
+			m.renewAt = req.sent.Add(m.cfg.RenewInterval)
 		}
 		m.reclaimEpoch = 0
+
 	case table.KindReserve:
-		m.blockSize = r.Op.Count
+		m.blockSize = req.Op.Count
 		m.exhausted = nil
 	}
 	return resp.Block
 }
 
-// notGranted gives up after a refusal, or after trying for a TTL. It never withdraws the attempt,
-// because a replacement that was granted must outlast the leases that it inherited (D4).
+// failed is Handle for an error. It delays the next request, unless that is an urgent reclaim.
+func (m *Machine) failed(req *Request, err error, now clock.Instant) {
+	definite := !errors.Is(err, leases.ErrUnknownOutcome)
+
+	if req.Op.Kind == table.KindDelegate {
+		m.notGranted(err, now)
+		m.backOff(now)
+		return
+	}
+	if definite && errors.Is(err, leases.ErrNotHeld) {
+		m.lease.Rejected(err, now)
+		m.backOff(now)
+		return
+	}
+
+	// After a takeover, the cluster may not know the delegation, and asks for a reclaim. If the
+	// request was already a reclaim for that epoch, another would not help.
+	if grace, ok := errors.AsType[*leases.GraceError](err); ok && grace.Epoch > req.Op.Epoch {
+		action := m.lease.Reclaim(grace.Epoch, now)
+		if action == holder.SendReclaim {
+			m.reclaimEpoch = grace.Epoch
+			return
+		}
+	}
+
+	outOfTokens := definite && req.Op.Kind == table.KindReserve && errors.Is(err, leases.ErrExhausted)
+	if outOfTokens {
+		m.exhausted = err
+		m.reserveAt = now.Add(m.cfg.RenewInterval)
+	} else {
+		m.lease.RenewFailed(err)
+		m.reclaimEpoch = 0 // a renewal finds out whether a reclaim is still needed
+	}
+	m.backOff(now)
+}
+
+// backOff delays the next request after a failure.
+func (m *Machine) backOff(now clock.Instant) {
+	m.retryAt = now.Add(m.cfg.RenewInterval / retriesPerInterval)
+}
+
+// notGranted handles a failed Delegate request. It gives up after a refusal, or after trying for a
+// TTL. It never withdraws the attempt, because a replacement that was granted must outlast the leases
+// that it inherited (D4).
 func (m *Machine) notGranted(err error, now clock.Instant) {
-	refused := errors.Is(err, leases.ErrHeld) || errors.Is(err, leases.ErrNotHeld) ||
-		errors.Is(err, leases.ErrInvalid) || errors.Is(err, leases.ErrExhausted)
-	if m.lease.Stage() == holder.Waiting && (refused || now.Sub(m.lease.SentAt()) > m.cfg.TTL) {
+	if m.lease.Stage() != holder.Waiting {
+		return
+	}
+
+	refused := errs.IsAny(err, leases.ErrHeld, leases.ErrNotHeld, leases.ErrInvalid, leases.ErrExhausted)
+	timedOut := now.Sub(m.lease.SentAt()) > m.cfg.TTL
+	if refused || timedOut {
 		m.lease.Abandon(err)
 	}
 }
 
-// Covers returns nil if the delegation stays valid for ttl after now (D2). A grant or renewal needs
-// its TTL, and any other definite response needs 0. now must have been read after the request
-// arrived. The error matches leases.ErrUnavailable.
+// Covers returns nil if the delegation stays valid for ttl after now (D2). The delegate calls it
+// before it responds to a client. A grant or renewal needs its TTL, and any other definite response
+// needs 0. now must have been read after the request arrived. The error matches leases.ErrUnavailable.
 func (m *Machine) Covers(now clock.Instant, ttl time.Duration) error {
 	if !m.cfg.Rules.On(rules.Coverage) {
 		ttl = 0
 	}
-	left := m.lease.Deadline().Sub(now)
 	if !m.cfg.Rules.On(rules.DelegationValid) && ttl == 0 {
 		return nil
 	}
-	if m.Held() && left > ttl {
+
+	remaining := m.lease.Deadline().Sub(now)
+	if m.Held() && remaining > ttl {
 		return nil
 	}
 	return errs.Errorf(leases.ErrUnavailable, "%s cannot renew domain %s; run coordd status",
 		m.cfg.Owner.Label, m.cfg.Domain)
 }
 
-// Stop ends serving and renewals permanently, so that the leases can be handed over (D5).
+// Stop ends serving and renewals permanently, so that the leases can be handed over to another node (D5).
 func (m *Machine) Stop() {
 	if m.cfg.Rules.On(rules.DelegateStops) {
 		m.lease.Abandon(errStopped)
@@ -215,11 +295,13 @@ func (m *Machine) Stop() {
 }
 
 // Release stops the delegate and returns the request that frees the domain. held is the number of
-// leases in the domain. Unless it is 0, Release does nothing and returns nil (D4).
+// leases in the domain. Unless it is 0, Release does nothing and returns nil, because the next delegate
+// could grant those names again while they are still held (D4).
 func (m *Machine) Release(held int) *Request {
 	if m.cfg.Rules.On(rules.ReleaseEmpty) && held > 0 {
 		return nil
 	}
+
 	m.lease.Abandon(errStopped)
-	return m.request(table.KindRelease, 0)
+	return m.request(table.KindRelease, 0) // only a renewal or reclaim needs its time
 }

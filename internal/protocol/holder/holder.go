@@ -38,23 +38,39 @@ const (
 	Settle                    // the lease ended earlier and no longer needs a release
 )
 
-// Holder tracks one attempt and the resulting lease. All instants are from the client's clock.
+// Holder tracks one attempt to acquire a lease, and the resulting lease.
+//
+// In the simple design, a lease would be valid for its TTL from the arrival of each grant or renewal.
+// But the cluster starts counting earlier, and a response can be delayed for any time. So a Holder
+// counts from when the request was sent, and shortens the TTL by the possible drift between clocks.
+// Its deadline thus always precedes the cluster's. All instants are from the client's clock.
+//
+// It keeps these invariants:
+//
+//   - The stage never goes back. In particular, no response revives a lease that has ended here,
+//     because the cluster may since have granted it to another client (S13, S47).
+//   - The lease is valid only in the stage Held, and only before the deadline. That never decreases.
+//   - A failed request does not end a valid lease. Only a definite rejection, the deadline or the
+//     client itself does.
+//
 // Callers must serialize access, so that a late response is ordered either before or after the
 // request that invalidates it (S47).
 type Holder struct {
 	name  string
 	ttl   time.Duration
-	rules rules.Set
+	rules rules.Set // lets a test disable a safety rule
 
-	stage        Stage
-	sent         bool
-	sentAt       clock.Instant // when the first acquire request was sent
-	token        tokens.Token  // zero until granted
-	epoch        uint32        // highest epoch that required a reclaim
-	deadline     clock.Instant // first instant at which the lease is invalid
-	renewErr     error         // last transient renewal error
-	err          error         // why it ended
-	needsRelease bool
+	stage    Stage
+	sent     bool          // an acquire request has been sent
+	sentAt   clock.Instant // when the first one was; valid if sent
+	token    tokens.Token  // zero until granted
+	epoch    uint32        // highest epoch that required a reclaim; 0 if none has
+	deadline clock.Instant // first instant at which the lease is invalid; 0 if it was never held
+	renewErr error         // last transient renewal error; nil after a success
+
+	// Set only in the stage Ended.
+	err          error // why it ended
+	needsRelease bool  // the cluster may still reserve the name, until a release frees it
 }
 
 // New returns a Holder in the Waiting stage.
@@ -90,38 +106,60 @@ func (h *Holder) Attempted(now clock.Instant) Action {
 	if h.stage != Waiting {
 		return Ignore
 	}
-	if !h.rules.On(rules.FirstSend) || !h.sent {
+
+	if !h.sent || !h.rules.On(rules.FirstSend) {
 		h.sent = true
 		h.sentAt = now
 	}
 	return Send
 }
 
-// Granted handles a grant. A grant from the queue may have an initial deadline shorter than its
-// TTL, so a renewal must confirm it first (S45). The same applies if half the TTL has already
-// passed.
-func (h *Holder) Granted(g leases.Grant, now clock.Instant) Action {
+// Granted handles a grant. It returns Extend if the lease is valid now, or Send if a renewal must
+// confirm it first.
+func (h *Holder) Granted(grant leases.Grant, now clock.Instant) Action {
 	if h.stage != Waiting {
 		return Ignore
 	}
 
-	h.token = g.Token
-	deadline := h.sentAt.Add(leases.SubDrift(h.ttl))
-	queued := h.rules.On(rules.Confirm) && g.Waited
-	if queued || deadline.Sub(now) < h.ttl/2 {
+	h.token = grant.Token
+	deadline := h.deadlineFrom(h.sentAt)
+
+	// If the request waited in the queue, the cluster's first deadline may be shorter than the TTL
+	// (S45). A grant that has less than half of its TTL left is confirmed too.
+	waited := h.rules.On(rules.Confirm) && grant.Waited
+	late := deadline.Sub(now) < h.ttl/2
+	if waited || late {
 		h.stage = Confirming
 		return Send
 	}
 
+	return h.extend(deadline)
+}
+
+// deadlineFrom returns the deadline that a successful request gives, if it was sent at the given time.
+func (h *Holder) deadlineFrom(sent clock.Instant) clock.Instant {
+	return sent.Add(leases.SubDrift(h.ttl))
+}
+
+// extend makes the lease valid until deadline.
+func (h *Holder) extend(deadline clock.Instant) Action {
 	h.stage = Held
 	h.deadline = deadline
 	return Extend
 }
 
-// Renew returns Send if a renewal may be sent now.
+// end ends the attempt or lease for the given reason.
+func (h *Holder) end(cause error) {
+	h.stage = Ended
+	h.err = cause
+}
+
+// Renew returns Send if a renewal may be sent now, that is, if the lease is valid or awaits its
+// confirmation. Otherwise it returns the result of CheckExpiry. The response to a renewal counts
+// under the same condition, so the methods that handle one call Renew first.
 func (h *Holder) Renew(now clock.Instant) Action {
-	if v := h.CheckExpiry(now); v != Ignore {
-		return v
+	if action := h.CheckExpiry(now); action != Ignore {
+		return action
 	}
 	if h.stage != Confirming && h.stage != Held {
 		return Ignore
@@ -131,48 +169,56 @@ func (h *Holder) Renew(now clock.Instant) Action {
 
 // Renewed handles a successful renewal or reclaim. sent is when the request was sent.
 func (h *Holder) Renewed(sent, now clock.Instant) Action {
-	deadline := sent.Add(leases.SubDrift(h.ttl))
+	deadline := h.deadlineFrom(sent)
 	if h.revives(deadline, now) {
-		h.stage = Held
-		h.deadline = deadline
 		h.err = nil
-		return Extend
+		return h.extend(deadline)
 	}
-	if v := h.Renew(now); v != Send {
-		return v // a late response must not revive an ended lease (S13, S47)
+
+	// A late response must not revive an ended lease (S13, S47).
+	if action := h.Renew(now); action != Send {
+		return action
 	}
 
 	h.renewErr = nil
 	switch {
 	case h.stage == Confirming && !now.Before(deadline):
-		return Send // the response took longer than the TTL
+		return Send // the response took longer than the TTL, so it confirms nothing
 	case h.stage == Held && deadline <= h.deadline:
-		return Ignore
+		return Ignore // a request that was sent no earlier has succeeded already
 	}
-
-	h.stage = Held
-	h.deadline = deadline
-	return Extend
+	return h.extend(deadline)
 }
 
-// revives reports whether a response restores an expired lease. That happens only when a test
-// disables the rule.
+// revives reports whether a response with the given deadline restores an expired lease. That is
+// unsafe, and happens only when a test disables the rule LateResponse.
 func (h *Holder) revives(deadline, now clock.Instant) bool {
 	if h.rules.On(rules.LateResponse) {
 		return false
 	}
-	expired := h.deadline != 0 && !now.Before(h.deadline)
-	return expired && now.Before(deadline) && (h.stage == Held || errors.Is(h.err, leases.ErrExpired))
+	if !h.pastDeadline(now) || !now.Before(deadline) {
+		return false
+	}
+
+	// The lease must not have ended for another reason.
+	return h.stage == Held || errors.Is(h.err, leases.ErrExpired)
 }
 
-// Reclaim handles a response that reports a takeover in epoch. It returns SendReclaim only if the
-// lease is valid. An unconfirmed grant ends instead, because the name may since have been granted
-// to another client that also reclaims it (S46). Responses from outdated epochs are ignored.
+// pastDeadline reports whether the lease was once held, and its deadline has passed.
+func (h *Holder) pastDeadline(now clock.Instant) bool {
+	return h.deadline != 0 && !now.Before(h.deadline)
+}
+
+// Reclaim handles a response that reports a takeover in epoch. After a takeover, the cluster may not
+// know the lease, and its holder restores it by sending a reclaim. Reclaim returns SendReclaim only if
+// the lease is valid. It ignores responses from outdated epochs.
 func (h *Holder) Reclaim(epoch uint32, now clock.Instant) Action {
-	if v := h.Renew(now); v != Send {
-		return v
+	if action := h.Renew(now); action != Send {
+		return action
 	}
-	if epoch < h.epoch || epoch <= h.token.Epoch() {
+
+	outdated := epoch < h.epoch || epoch <= h.token.Epoch()
+	if outdated {
 		return Ignore
 	}
 
@@ -180,44 +226,52 @@ func (h *Holder) Reclaim(epoch uint32, now clock.Instant) Action {
 	if h.stage == Held {
 		return SendReclaim
 	}
-	if !h.rules.On(rules.ReclaimValid) && now.Before(h.sentAt.Add(leases.SubDrift(h.ttl))) {
+
+	// The grant is unconfirmed, so it must end. The name may since have been granted to another
+	// client, which also reclaims it (S46).
+	if !h.rules.On(rules.ReclaimValid) && now.Before(h.deadlineFrom(h.sentAt)) {
 		return SendReclaim
 	}
 
-	h.stage = Ended
-	h.needsRelease = true // a handover may still carry the grant over
-	h.err = fmt.Errorf("%w: %q (token %v) was not confirmed before the takeover in epoch %d",
-		leases.ErrLost, h.name, h.token, epoch)
+	h.end(fmt.Errorf("%w: %q (token %v) was not confirmed before the takeover in epoch %d",
+		leases.ErrLost, h.name, h.token, epoch))
+	h.needsRelease = true // the cluster may still carry the grant over into the new epoch
 	return End
 }
 
-// Rejected handles a definite response that the lease is not held. A broken lease ends locally but
-// still needs a release.
+// Rejected handles a definite response that the lease is not held.
 func (h *Holder) Rejected(err error, now clock.Instant) Action {
-	if v := h.Renew(now); v != Send {
-		return v
+	if action := h.Renew(now); action != Send {
+		return action
 	}
-	h.stage, h.err = Ended, fmt.Errorf("%w: %w", leases.ErrLost, err)
+
+	h.end(fmt.Errorf("%w: %w", leases.ErrLost, err))
+
+	// A lease that an operator has broken cannot be renewed, but blocks its name until it is
+	// released or expires.
 	var notHeld *leases.NotHeldError
 	h.needsRelease = errors.As(err, &notHeld) && notHeld.Reason == leases.ReasonBroken
 	return End
 }
 
-// Gone handles a notification that the cluster has freed the lease.
+// Gone handles a notification that the cluster has freed the lease. It is like Rejected, except that
+// there is nothing left to release.
 func (h *Holder) Gone(err error, now clock.Instant) Action {
-	v := h.Rejected(err, now)
-	if v == Ignore {
+	action := h.Rejected(err, now)
+	if action == Ignore {
 		return h.settle()
 	}
+
 	h.needsRelease = false
-	return v
+	return action
 }
 
-// settle records that no release is needed.
+// settle records that no release is needed. It returns Settle if one was needed until now.
 func (h *Holder) settle() Action {
 	if !h.needsRelease {
 		return Ignore
 	}
+
 	h.needsRelease = false
 	return Settle
 }
@@ -230,44 +284,51 @@ func (h *Holder) RenewErr() error { return h.renewErr }
 
 // CheckExpiry ends the lease if its deadline has passed.
 func (h *Holder) CheckExpiry(now clock.Instant) Action {
-	switch {
-	case h.deadline == 0 || now.Before(h.deadline):
+	if !h.pastDeadline(now) {
 		return Ignore
-	case h.stage != Held:
+	}
+
+	// If the lease has ended earlier, a release is no longer worthwhile, because the cluster is about
+	// to expire it.
+	if h.stage != Held {
 		return h.settle()
 	}
-	h.stage = Ended
-	h.err = fmt.Errorf("%w: %q (token %v) was not renewed in time", leases.ErrExpired, h.name, h.token)
+
+	err := fmt.Errorf("%w: %q (token %v) was not renewed in time", leases.ErrExpired, h.name, h.token)
 	if h.renewErr != nil {
-		h.err = fmt.Errorf("%w: %w", h.err, h.renewErr)
+		err = fmt.Errorf("%w: %w", err, h.renewErr)
 	}
+	h.end(err)
 	return End
 }
 
-// Withdraw ends the attempt before a withdrawal is sent. It returns false and changes nothing if
-// the lease is already held.
+// Withdraw ends the attempt before a withdrawal is sent, which cancels the acquire and frees any
+// lease that it was granted. It returns false and changes nothing if the lease is already held.
 func (h *Holder) Withdraw(cause error) bool {
 	if h.stage == Held {
 		return false
 	}
+
 	if h.rules.On(rules.AttemptFinal) && h.stage != Ended {
-		h.stage = Ended
-		h.err = cause
+		h.end(cause)
 	}
-	h.needsRelease = false
+	h.needsRelease = false // the withdrawal does that
 	return true
 }
 
-// Release ends the lease before a release or transfer is sent (S47, S48). It returns false if there
-// is nothing to release; Err then gives the reason.
+// Release ends the lease before a release or transfer is sent. From then on, the cluster may grant
+// the name to another client at any time (S47, S48). It returns false if there is nothing to release;
+// Err then gives the reason.
 func (h *Holder) Release(now clock.Instant) bool {
 	h.CheckExpiry(now)
-	switch {
-	case h.stage == Ended:
-		return h.settle() == Settle
-	case h.rules.On(rules.AttemptFinal):
-		h.stage = Ended
-		h.err = leases.ErrReleased
+	if h.stage == Ended {
+		needed := h.needsRelease
+		h.needsRelease = false
+		return needed
+	}
+
+	if h.rules.On(rules.AttemptFinal) {
+		h.end(leases.ErrReleased)
 	}
 	return true
 }
@@ -277,7 +338,7 @@ func (h *Holder) Abandon(cause error) Action {
 	if h.stage == Ended {
 		return h.settle()
 	}
-	h.stage = Ended
-	h.err = cause
+
+	h.end(cause)
 	return End
 }

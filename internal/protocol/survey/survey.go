@@ -1,7 +1,14 @@
-// Package survey finds every valid lease in the Raft logs that survive a takeover, so that the grace
-// period can end early. It needs enough voters to intersect every majority (A3 in
-// docs/design/protocol.md). Each replays one consistent state of its whole log (A5), and the most
-// recent log wins (A6). The caller supplies the I/O.
+// Package survey finds every valid lease in the Raft logs that survive a takeover (section 5a of
+// docs/design/protocol.md).
+//
+// In a takeover, the members start to store leases in the arbiter because Raft has stopped serving.
+// They do not know which leases Raft has granted, so they grant none during a grace period, in which
+// the old ones expire or are reclaimed. A survey ends that period early.
+//
+// Every acknowledged grant is in the logs of a majority of the voters. So it is enough to ask a set of
+// voters that intersects every majority (A3). Each replays one consistent state of its whole log with
+// Read (A5). A Tally collects the responses, and the most up-to-date log wins (A6). The caller
+// supplies the I/O.
 package survey
 
 import (
@@ -20,12 +27,15 @@ type Position struct{ Term, Index uint64 }
 // After reports whether a log that ends at p is more up to date than one that ends at q, as in a
 // Raft election.
 func (p Position) After(q Position) bool {
-	return p.Term > q.Term || p.Term == q.Term && p.Index > q.Index
+	if p.Term != q.Term {
+		return p.Term > q.Term
+	}
+	return p.Index > q.Index
 }
 
 // Response describes one voter's log.
 type Response struct {
-	Last   Position
+	Last   Position        // of the last entry
 	Leases []*leases.Lease // held after the last entry, whether or not that is committed
 }
 
@@ -34,11 +44,14 @@ type Log interface {
 	// Deletions returns a counter that increases after entries are deleted, and before any entry
 	// replaces them.
 	Deletions() uint64
+
 	// LastIndex returns the index of the last stored entry, or 0.
 	LastIndex() (uint64, error)
-	// Base returns a private copy of the table as of a committed entry, which is no older than the
-	// latest snapshot.
+
+	// Base returns a private copy of the lease table as of a committed entry, which is no older than
+	// the latest snapshot.
 	Base() (*table.Table, Position, error)
+
 	// Entry returns an entry's term and the ops that applying it would execute.
 	Entry(index uint64) (term uint64, ops []table.Op, err error)
 }
@@ -46,36 +59,55 @@ type Log interface {
 // ErrLogChanged means that entries were deleted while the log was read.
 var ErrLogChanged = errors.New("the Raft log changed while it was read")
 
-// Read replays log to its end while Raft keeps running. The caller should retry after an error.
+// Read replays log to its end, and returns the leases that result. Raft keeps running meanwhile, so
+// the caller should retry after an error. set lets a test disable a safety rule.
 func Read(set rules.Set, log Log) (Response, error) {
 	deletions := log.Deletions()
-	end, err := log.LastIndex() // before Base, which then covers any entry that was compacted
+
+	// Find the end first. If entries are compacted meanwhile, the base then covers them.
+	end, err := log.LastIndex()
+	if err != nil {
+		return Response{}, err
+	}
+	leaseTable, last, err := log.Base()
 	if err != nil {
 		return Response{}, err
 	}
 
-	t, last, err := log.Base()
-	if err != nil {
-		return Response{}, err
-	}
-
-	for i := last.Index + 1; set.On(rules.SurveyTail) && i <= end; i++ {
-		term, ops, err := log.Entry(i)
+	// An entry after the base may be committed and acknowledged without this voter knowing (S71).
+	if set.On(rules.SurveyTail) {
+		last, err = replay(log, leaseTable, last, end)
 		if err != nil {
-			return Response{}, fmt.Errorf("read log entry %d: %w", i, err)
+			return Response{}, err
+		}
+	}
+
+	// If a new leader has replaced entries, the replay may have mixed two logs (S70).
+	if set.On(rules.SurveyConsistent) && log.Deletions() != deletions {
+		return Response{}, ErrLogChanged
+	}
+	return Response{Last: last, Leases: slices.Collect(leaseTable.All())}, nil
+}
+
+// replay applies the entries after base, up to the index end, to leaseTable. It returns the position
+// of the last one that it applied, or base.
+func replay(log Log, leaseTable *table.Table, base Position, end uint64) (Position, error) {
+	last := base
+	for index := base.Index + 1; index <= end; index++ {
+		term, ops, err := log.Entry(index)
+		if err != nil {
+			return Position{}, fmt.Errorf("read log entry %d: %w", index, err)
 		}
 		if term < last.Term {
 			break // hashicorp/raft can keep superseded entries after it installs a snapshot
 		}
+
 		for _, op := range ops {
-			t.Apply(op)
+			leaseTable.Apply(op)
 		}
-		last = Position{Term: term, Index: i}
+		last = Position{Term: term, Index: index}
 	}
-	if set.On(rules.SurveyConsistent) && log.Deletions() != deletions {
-		return Response{}, ErrLogChanged
-	}
-	return Response{Last: last, Leases: slices.Collect(t.All())}, nil
+	return last, nil
 }
 
 // Needed returns how many of the voters must respond. Any set of that size intersects every
@@ -85,41 +117,44 @@ func Needed(voters int) int { return voters - voters/2 }
 // Tally collects the responses to one survey. It is not safe for concurrent use.
 type Tally struct {
 	rules     rules.Set
-	voters    []string
-	responded []string
-	latest    Response
+	voters    []string // the servers whose logs count
+	responded []string // those that have responded
+	latest    Response // from the most up-to-date log so far
 }
 
-// NewTally returns a Tally for the server IDs in the root register's voter record.
+// NewTally returns a Tally for the given server IDs. They must be the voters that the last leader
+// recorded in the arbiter's root register (A4).
 func NewTally(set rules.Set, voters []string) *Tally { return &Tally{rules: set, voters: voters} }
 
 // Add records a response that a server read after the takeover. It ignores duplicates and servers
-// that are not voters, and uses r.Leases only if r.Last is after that of Latest.
-func (t *Tally) Add(server string, r Response) {
+// that are not voters. It uses resp.Leases only if resp.Last is after that of Latest, so a server with
+// an older log need not send them.
+func (t *Tally) Add(server string, resp Response) {
 	if slices.Contains(t.responded, server) {
 		return
 	}
 	if t.rules.On(rules.SurveyVoters) && !slices.Contains(t.voters, server) {
 		return // it may not have been part of any majority (S66)
 	}
-
 	t.responded = append(t.responded, server)
-	later := r.Last.After(t.latest.Last)
+
+	// The longest log may end with entries that a later leader has replaced, so terms come first (S72).
+	later := resp.Last.After(t.latest.Last)
 	if !t.rules.On(rules.SurveyLastTerm) {
-		later = r.Last.Index > t.latest.Last.Index
+		later = resp.Last.Index > t.latest.Last.Index
 	}
 	if later {
-		t.latest = r
+		t.latest = resp
 	}
 }
 
 // Done reports whether enough voters have responded. Latest then contains every valid lease.
 func (t *Tally) Done() bool {
-	n := len(t.responded)
-	if t.rules.On(rules.SurveyQuorum) && n < Needed(len(t.voters)) {
+	responses := len(t.responded)
+	if t.rules.On(rules.SurveyQuorum) && responses < Needed(len(t.voters)) {
 		return false // the others could form a majority (S66)
 	}
-	return n > 0
+	return responses > 0 // without any recorded voters, no survey is possible
 }
 
 // Latest returns the response from the most up-to-date log so far.
