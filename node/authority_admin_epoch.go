@@ -109,11 +109,14 @@ func (ad *authorityAdmin) checkRaise(leads bool) error {
 		return ad.driver.notRaftError()
 	case root.Mode == authority.Fallback:
 		return errs.Errorf(leases.ErrUnavailable,
-			"the cluster is in fallback mode (epoch %d); run coordd failover --to raft first", root.Epoch)
+			"the cluster is in fallback mode (epoch %d); run coordd authority failover --to raft first", root.Epoch)
 	case root.Mode == authority.Importing:
-		return errs.Errorf(leases.ErrUnavailable,
-			"%s is importing leases from the arbiter for epoch %d; wait for it with coordd failover --to raft",
-			root.Owner.Node, root.Epoch)
+		return errs.Errorf(
+			leases.ErrUnavailable,
+			"%s is importing leases from the arbiter for epoch %d; wait for it with coordd authority failover --to raft",
+			root.Owner.Node,
+			root.Epoch,
+		)
 	case !leads:
 		return ad.lessors.notServing()
 	}

@@ -65,7 +65,8 @@ func (ms *membership) remove(ctx context.Context, g *group, name string, force b
 
 	id := string(server.ID)
 	if id == ms.local.identity().ServerID() {
-		return "", errs.Errorf(leases.ErrInvalid, "cannot remove leader %q: run coordd transfer-leadership first", name)
+		return "", errs.Errorf(leases.ErrInvalid,
+			"cannot remove leader %q: run coordd member transfer-leadership first", name)
 	}
 	if e, alive := ms.prober.isReachable(id); alive && !force {
 		return "", errs.Errorf(leases.ErrInvalid,

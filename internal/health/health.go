@@ -34,7 +34,7 @@ var memberProblems = []struct {
 		func(m member) bool { return !m.Reachable && m.partitioned },
 		"network partition: the arbiter shows %s running but unreachable",
 		"repair the network or the members' load balancer; " +
-			"in fallback mode, coordd failover --to raft --force gives up the other side",
+			"in fallback mode, coordd authority failover --to raft --force gives up the other side",
 	},
 	{
 		func(m member) bool { return m.Reachable && m.joining },
@@ -99,7 +99,7 @@ func (v view) removalAdvice() string {
 	}
 
 	if v.granting && (a == nil || v.mode() == authority.Raft && !v.arbiterFailing()) { // otherwise a removal fails
-		return "; if one is permanently lost, run coordd remove NAME"
+		return "; if one is permanently lost, run coordd member remove NAME"
 	}
 
 	return ""
@@ -139,7 +139,7 @@ func (v view) verdict() *coorddv1.Verdict {
 		return &coorddv1.Verdict{Health: Unavailable, Problems: problems}
 	case a != nil && a.Pinned:
 		problems.add("an operator pinned the cluster in fallback mode",
-			"run coordd failover --to raft when the maintenance is done")
+			"run coordd authority failover --to raft when the maintenance is done")
 	case a.GetFailbackWait() != "":
 		problems.add("in fallback mode, and failback is postponed: "+a.FailbackWait,
 			cmp.Or(a.FailbackNextStep, checkArbiter))
@@ -164,7 +164,8 @@ func (v view) joinProblems() (problems problemList) {
 		}
 		if m.TlsError != "" {
 			problems.add(fmt.Sprintf("cannot connect to %s: %s", m.Name, m.TlsError),
-				"renew the certificate with coordd cert member, or stop a revoked member and run coordd remove NAME")
+				"renew the certificate with coordd cert member, "+
+					"or stop a revoked member and run coordd member remove NAME")
 		}
 	}
 	if len(v.Unjoined) > 0 {
@@ -337,7 +338,8 @@ func (v view) leaderlessOutage(state string) (cause, next string) {
 	case a.CandidatesDead:
 		return "no takeover candidate is left: " + subject(a.TakeoverCandidates, "is", "are") +
 				" unreachable, and silent at the arbiter",
-			"start a member under one of those names; if all are permanently stopped, run coordd takeover --force"
+			"start a member under one of those names; " +
+				"if all are permanently stopped, run coordd authority takeover --force"
 	}
 
 	// A candidate that is cut off or has no DNS record looks like a lost one, and may be serving.

@@ -611,9 +611,9 @@ func testChartPolicy(t *testing.T, api *apiServer) {
 		{"coordd-job", "lease list extra/", 0},
 		{"coordd-job", "run extra/1 --ttl 1m -- true", 0},
 		{"coordd-viewer", "lease list", 0},
-		{"coordd-viewer", "transfer-leadership n1", 77},
+		{"coordd-viewer", "member transfer-leadership n1", 77},
 		{"coordd-admin", "run example -- true", 77},
-		{"coordd-admin", "transfer-leadership n1", 0},
+		{"coordd-admin", "member transfer-leadership n1", 0},
 	} {
 		token := writeTemp(t, "token", api.token(t, c.account, "coordd"))
 		env := []string{"COORDD_ADDR=" + address, "COORDD_CA=" + dir + "/ca.pem", "COORDD_AUTH_TOKEN_FILE=" + token}

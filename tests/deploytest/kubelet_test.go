@@ -425,7 +425,7 @@ func (c *twoClouds) install(t *testing.T) {
 	t.Log(c.aws.install(t))
 	eventually(t, func() error {
 		out, _ := command(t.Context(), nil, c.aws.coordd("status", "--timeout", "3s")...).CombinedOutput()
-		if strings.Contains(string(out), "coordd takeover") {
+		if strings.Contains(string(out), "coordd authority takeover") {
 			t.Fatalf("status advises a forced takeover:\n%s", out)
 		} else if !strings.Contains(string(out), "can be resolved") {
 			return fmt.Errorf("status does not point to DNS:\n%s", out)
@@ -570,7 +570,7 @@ func (c *twoClouds) scaling(t *testing.T) {
 		c.aws.install(t, "--set", "replicas=3")
 		c.aws.waitHealthy(t, 5)
 		c.aws.install(t)
-		eventually(t, succeeds(t, c.aws.coordd("remove", c.aws.member(2))...))
+		eventually(t, succeeds(t, c.aws.coordd("member", "remove", c.aws.member(2))...))
 		c.aws.waitHealthy(t, 4)
 	}
 }
@@ -587,7 +587,7 @@ func (c *twoClouds) sites(name string) (named, other site) {
 func (c *twoClouds) siteLoss(t *testing.T) {
 	cut := c.work.hold(t, "tick", func() {})
 	lost, survivor := c.sites(cut.site)
-	eventually(t, succeeds(t, lost.coordd("transfer-leadership", lost.member(0))...))
+	eventually(t, succeeds(t, lost.coordd("member", "transfer-leadership", lost.member(0))...))
 	run(t, nil, "ip", "link", "set", lost.context, "down")
 	c.work.end(cut, false) // its connection cannot close
 	began := time.Now()

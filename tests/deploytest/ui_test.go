@@ -166,7 +166,7 @@ func (p *pageTest) leaseLifecycle() {
 
 func (p *pageTest) failover() {
 	p.acquire("billing/nightly", "billing", "aws")
-	run(p.t, nil, coordd, "failover", "--to", "fallback", "--admin-socket", p.member.socket)
+	run(p.t, nil, coordd, "authority", "failover", "--to", "fallback", "--admin-socket", p.member.socket)
 	p.acquire("reports/daily", "reporter", "azure")
 	p.waitText("#summary > :first-child", "Arbiter")
 	p.waitText("#health", "pinned the cluster in fallback mode")
@@ -174,7 +174,7 @@ func (p *pageTest) failover() {
 	p.waitNames("billing/nightly", "reports/daily")
 	p.screenshot("fallback")
 
-	run(p.t, nil, coordd, "failover", "--to", "raft", "--admin-socket", p.member.socket)
+	run(p.t, nil, coordd, "authority", "failover", "--to", "raft", "--admin-socket", p.member.socket)
 	p.waitText("#summary > :first-child", "Raft")
 	p.waitText("#health", "Healthy")
 	p.waitText("#timeline > :first-child", "Raft is serving")

@@ -110,7 +110,8 @@ func TestRaiseEpochIsRejectedInFallback(t *testing.T) {
 		defer cancel()
 		for i := range c.Size() {
 			_, err := c.Node(i).RaiseEpoch(ctx, 700)
-			if !errors.Is(err, leases.ErrUnavailable) || !strings.Contains(err.Error(), "coordd failover --to raft") {
+			if !errors.Is(err, leases.ErrUnavailable) ||
+				!strings.Contains(err.Error(), "coordd authority failover --to raft") {
 				c.Violationf("raise in fallback mode: got %w, want ErrUnavailable that suggests failback", err)
 			}
 		}

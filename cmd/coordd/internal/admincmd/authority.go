@@ -17,13 +17,14 @@ import (
 func NewAuthority() *cobra.Command {
 	return cli.Group(&cobra.Command{
 		Use:   "authority COMMAND",
-		Short: "Show authority changes or raise the epoch",
+		Short: "Fail over between Raft and the arbiter, or show past changes",
 		Long: `Authority is the right to grant leases. The Raft leader has it normally, and the
 arbiter has it in fallback mode. Each move starts a new epoch with higher tokens.`,
 		Example: `  coordd authority history
+  coordd authority failover --to fallback --data-dir /var/lib/coordd
   coordd authority raise-epoch --to 500 --data-dir /var/lib/coordd`,
 		DisableFlagsInUseLine: true,
-	}, newAuthorityHistory(), newAuthorityRaiseEpoch())
+	}, newAuthorityFailover(), newAuthorityTakeover(), newAuthorityHistory(), newAuthorityRaiseEpoch())
 }
 
 func newAuthorityHistory() *cobra.Command {
@@ -104,7 +105,7 @@ func pinnedSuffix(held bool) string {
 	if !held {
 		return ""
 	}
-	return ", pinned by an operator (coordd failover --to raft)"
+	return ", pinned by an operator (coordd authority failover --to raft)"
 }
 
 // formatOwner describes the last writer of the root register.

@@ -23,8 +23,7 @@ const (
 	ToRaft     = "raft"
 )
 
-// NewFailover returns the failover command.
-func NewFailover() *cobra.Command {
+func newAuthorityFailover() *cobra.Command {
 	var (
 		op    cli.AdminCall
 		force bool
@@ -45,8 +44,8 @@ Clients that reach only the other side then lose their leases.
 Both directions are refused if a shard is lost or the arbiter is too slow. After
 such a refusal, --to raft --force allows an import of up to a minute, during which
 leases may expire.`,
-		Example: `  coordd failover --to fallback --data-dir /var/lib/coordd
-  coordd failover --to raft --data-dir /var/lib/coordd`,
+		Example: `  coordd authority failover --to fallback --data-dir /var/lib/coordd
+  coordd authority failover --to raft --data-dir /var/lib/coordd`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if to.Value == "" {
@@ -90,8 +89,7 @@ func (v FailoverView) WriteText(w io.Writer) {
 	fmt.Fprintf(w, "%s in epoch %d; grants paused for %v\n", summary, v.Epoch, cli.Milliseconds(v.TookMS))
 }
 
-// NewTakeover returns the takeover command.
-func NewTakeover() *cobra.Command {
+func newAuthorityTakeover() *cobra.Command {
 	var (
 		op    cli.AdminCall
 		force bool
@@ -104,7 +102,7 @@ func NewTakeover() *cobra.Command {
 takeover candidate is permanently lost. If they are merely cut off from the
 arbiter, both sides may grant the same lease, and only fencing protects your data.`,
 		Example: `  coordd arbiter show    # lists the candidates
-  coordd takeover --force --data-dir /var/lib/coordd`,
+  coordd authority takeover --force --data-dir /var/lib/coordd`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if !force {

@@ -11,7 +11,7 @@ import (
 	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
-// NewRemove returns the remove command.
+// NewRemove returns the member remove command.
 func NewRemove() *cobra.Command {
 	var (
 		op    cli.AdminCall
@@ -22,9 +22,9 @@ func NewRemove() *cobra.Command {
 		Use:   "remove NAME",
 		Short: "Remove a member permanently",
 		Long: `Removes member NAME, so that it no longer counts towards the quorum. Stop the
-member first. To remove the leader, run coordd transfer-leadership first.`,
-		Example: `  coordd remove n3 --data-dir /var/lib/coordd
-  sudo -u coordd coordd remove n3 --data-dir /var/lib/coordd --force`,
+member first. To remove the leader, run coordd member transfer-leadership first.`,
+		Example: `  coordd member remove n3 --data-dir /var/lib/coordd
+  sudo -u coordd coordd member remove n3 --data-dir /var/lib/coordd --force`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return op.PrintCall(cmd, func(ctx context.Context, c adminv1.AdminClient) (cli.Document, error) {
@@ -54,7 +54,7 @@ func (v removedView) WriteText(w io.Writer) {
 	fmt.Fprintf(w, "removed %s (server ID %s)\n%s\n", v.Removed, v.ServerID, v.Warning)
 }
 
-// NewTransferLeadership returns the transfer-leadership command.
+// NewTransferLeadership returns the member transfer-leadership command.
 func NewTransferLeadership() *cobra.Command {
 	var op cli.AdminCall
 	cmd := &cobra.Command{
@@ -62,8 +62,8 @@ func NewTransferLeadership() *cobra.Command {
 		Short: "Make another member the leader",
 		Long: `Makes voter NAME the leader, or the most up-to-date voter if NAME is omitted.
 Holders keep their leases. Grants pause, usually for less than a second.`,
-		Example: `  coordd transfer-leadership --data-dir /var/lib/coordd
-  coordd transfer-leadership n2 --data-dir /var/lib/coordd`,
+		Example: `  coordd member transfer-leadership --data-dir /var/lib/coordd
+  coordd member transfer-leadership n2 --data-dir /var/lib/coordd`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req := &adminv1.TransferLeadershipRequest{To: cli.OptionalArg(args)}

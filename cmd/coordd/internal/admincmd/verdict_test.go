@@ -28,7 +28,7 @@ func TestVerdict(t *testing.T) {
 			"lost before a rebootstrap", func(c *status) {
 				c.Members[0] = &coorddv1.Member{Name: "n1", Excluded: true}
 			},
-			health.Degraded, "cannot reach n1", "coordd remove",
+			health.Degraded, "cannot reach n1", "coordd member remove",
 		},
 		{
 			"partition", func(c *status) { c.Members[0].Reachable, c.Authority.Partitioned = false, []string{"n1"} },

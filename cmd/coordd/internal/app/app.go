@@ -54,13 +54,22 @@ func NewRoot() *cobra.Command {
 
 	cli.AddSection(root, "Cluster",
 		servecmd.NewDev(), initcmd.NewInit(), servecmd.NewServe(), admincmd.NewStatus(), uicmd.NewUI(),
-		statecmd.NewEvents(), admincmd.NewTransferLeadership(), admincmd.NewRemove(), admincmd.NewGossip(),
-		admincmd.NewCert())
+		statecmd.NewEvents(), newMember(), admincmd.NewGossip(), admincmd.NewCert())
 
-	cli.AddSection(root, "Failover and recovery",
-		admincmd.NewArbiter(), admincmd.NewAuthority(), admincmd.NewFailover(),
-		admincmd.NewTakeover(), servecmd.NewRecover(), drillcmd.NewDrill())
+	cli.AddSection(root, "Failover and recovery", admincmd.NewArbiter(), admincmd.NewAuthority(), drillcmd.NewDrill())
 
 	root.AddCommand(admincmd.NewImport(), runcmd.NewCopyTo(), newVersion())
 	return cli.Setup(root)
+}
+
+func newMember() *cobra.Command {
+	return cli.Group(&cobra.Command{
+		Use:   "member COMMAND",
+		Short: "Remove a member, move the leadership, or recover from one member",
+		Long: `Changes which members form the cluster, or which of them leads. To list the members,
+run coordd status. To add one, start it with coordd serve.`,
+		Example: `  coordd member transfer-leadership --data-dir /var/lib/coordd
+  coordd member remove n3 --data-dir /var/lib/coordd`,
+		DisableFlagsInUseLine: true,
+	}, admincmd.NewRemove(), admincmd.NewTransferLeadership(), servecmd.NewRecover())
 }

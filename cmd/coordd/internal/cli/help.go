@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -42,7 +43,7 @@ func writeUsage(cmd *cobra.Command) error {
 		fmt.Fprintf(w, "\nExamples:\n%s\n", cmd.Example)
 	}
 	if !cmd.HasSubCommands() {
-		writeFlags(w, cmd.Flags())
+		writeFlags(w, cmd)
 		return nil
 	}
 
@@ -65,22 +66,46 @@ func writeUsage(cmd *cobra.Command) error {
 	return nil
 }
 
-// writeFlags prints the flags in registration order, with a heading for each section.
-func writeFlags(w io.Writer, fs *pflag.FlagSet) {
+// commonFlagsAnnotation holds the names that SetCommonFlags got, separated by spaces.
+const commonFlagsAnnotation = "common flags"
+
+// SetCommonFlags names the flags that most users of cmd need. Its help lists them first, in this
+// order.
+func SetCommonFlags(cmd *cobra.Command, names ...string) {
+	if cmd.Annotations == nil {
+		cmd.Annotations = map[string]string{}
+	}
+	cmd.Annotations[commonFlagsAnnotation] = strings.Join(names, " ")
+}
+
+// writeFlags prints the common flags, and then the others in registration order, with a heading for
+// each section.
+func writeFlags(w io.Writer, cmd *cobra.Command) {
 	var titles []string
 	sections := map[string]*pflag.FlagSet{}
-	fs.VisitAll(func(f *pflag.Flag) {
-		if f.Name == "help" {
+	add := func(title string, f *pflag.Flag) {
+		if sections[title] == nil {
+			titles = append(titles, title)
+			sections[title] = new(pflag.FlagSet)
+		}
+		sections[title].AddFlag(f)
+	}
+
+	common := strings.Fields(cmd.Annotations[commonFlagsAnnotation])
+	for _, name := range common {
+		add("Common flags", cmd.Flag(name))
+	}
+
+	cmd.Flags().VisitAll(func(f *pflag.Flag) {
+		if f.Name == "help" || slices.Contains(common, f.Name) {
 			return
 		}
+
 		title := "Flags"
 		if section := f.Annotations[flagset.SectionAnnotation]; section != nil {
 			title = section[0]
 		}
-		if sections[title] == nil {
-			titles, sections[title] = append(titles, title), new(pflag.FlagSet)
-		}
-		sections[title].AddFlag(f)
+		add(title, f)
 	})
 
 	for _, title := range titles {

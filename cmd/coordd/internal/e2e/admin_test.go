@@ -39,7 +39,7 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 	)
 	// a transfer can time out on a loaded machine
 	eventually(t, 20*time.Second, "the leadership is transferred", func() bool {
-		got = command(t, "transfer-leadership", s.name(next), "--data-dir", s.data(removed), "-o", "json")
+		got = command(t, "member", "transfer-leadership", s.name(next), "--data-dir", s.data(removed), "-o", "json")
 		return got.code != cli.ExitUnavailable
 	})
 	if err := json.Unmarshal([]byte(got.stdout), &led); got.code != 0 || err != nil || led.Leader != s.name(next) {
@@ -49,23 +49,35 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 		view, ok := clusterStatus(t, s.all())
 		return ok && view.Leader == s.name(next)
 	})
-	wantFailure(t, command(t, "transfer-leadership", s.name(leader), "--data-dir", s.data(removed),
+	wantFailure(t, command(t, "member", "transfer-leadership", s.name(leader), "--data-dir", s.data(removed),
 		"--cluster-id", strings.Repeat("1", 32)), cli.ExitUsage, "wrong cluster")
-	wantFailure(t, command(t, "transfer-leadership", "n9", "--data-dir", s.data(removed)), cli.ExitUsage,
+	wantFailure(t, command(t, "member", "transfer-leadership", "n9", "--data-dir", s.data(removed)), cli.ExitUsage,
 		`"n9"`, "[n1 n2 n3]")
-	wantFailure(t,
-		command(t, "remove", s.name(removed), "--admin-socket", filepath.Join(s.data(leader), node.AdminSocketName)),
-		cli.ExitUsage, s.name(removed), s.addrs[removed], "force")
-	wantFailure(t, command(t, "remove", s.name(next), "--data-dir", s.data(next), "--force"), cli.ExitUsage,
+	wantFailure(
+		t,
+		command(
+			t,
+			"member",
+			"remove",
+			s.name(removed),
+			"--admin-socket",
+			filepath.Join(s.data(leader), node.AdminSocketName),
+		),
+		cli.ExitUsage,
+		s.name(removed),
+		s.addrs[removed],
+		"force",
+	)
+	wantFailure(t, command(t, "member", "remove", s.name(next), "--data-dir", s.data(next), "--force"), cli.ExitUsage,
 		"transfer-leadership first")
 
 	s.members[removed].signal(syscall.SIGKILL)
 	s.members[removed].wait(5 * time.Second)
-	wantFailure(t, command(t, "remove", s.name(removed), "--data-dir", s.data(removed)), cli.ExitUnavailable,
+	wantFailure(t, command(t, "member", "remove", s.name(removed), "--data-dir", s.data(removed)), cli.ExitUnavailable,
 		"nothing is listening on "+s.data(removed))
 	setenv(t, "COORDD_DATA_DIR", s.data(leader))
 	eventually(t, 10*time.Second, "the dead member is removed", func() bool {
-		got = command(t, "remove", s.name(removed))
+		got = command(t, "member", "remove", s.name(removed))
 		return got.code == 0
 	})
 	if want := "removed " + s.name(removed) + " (server ID " + s.name(removed) + "."; !strings.HasPrefix(got.stdout,
@@ -79,7 +91,7 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 		t.Errorf("got %+v, want a cluster of two", view)
 	}
 	eventually(t, 20*time.Second, "the remaining member is the leader", func() bool {
-		got = command(t, "transfer-leadership")
+		got = command(t, "member", "transfer-leadership")
 		return got.code == 0 && got.stdout == s.name(leader)+" is the leader\n"
 	})
 
@@ -116,7 +128,7 @@ func TestAdminCommandWaitsForLeader(t *testing.T) {
 		return view.Node == s.name(by) && view.Leader == ""
 	})
 	startTime := time.Now()
-	wantFailure(t, command(t, "remove", s.name(leader), "--data-dir", s.data(by), "--timeout", "1s"),
+	wantFailure(t, command(t, "member", "remove", s.name(leader), "--data-dir", s.data(by), "--timeout", "1s"),
 		cli.ExitUnavailable, "no quorum", "gave up after 1s (--timeout)")
 	if took := time.Since(startTime); took < time.Second {
 		t.Errorf("took %v, want the --timeout", took)
@@ -126,10 +138,10 @@ func TestAdminCommandWaitsForLeader(t *testing.T) {
 func TestAdminCommandsReportMissingNode(t *testing.T) {
 	dir := t.TempDir()
 	for _, args := range [][]string{
-		{"remove", "n3"},
-		{"transfer-leadership"},
-		{"failover", "--to", "raft"},
-		{"takeover", "--force"},
+		{"member", "remove", "n3"},
+		{"member", "transfer-leadership"},
+		{"authority", "failover", "--to", "raft"},
+		{"authority", "takeover", "--force"},
 		{"arbiter", "adopt"},
 	} {
 		wantFailure(t, inProcess(t, args...), cli.ExitUsage, "--data-dir (or COORDD_DATA_DIR)", "--admin-socket")
@@ -137,14 +149,19 @@ func TestAdminCommandsReportMissingNode(t *testing.T) {
 			filepath.Join(dir, node.AdminSocketName), "check --data-dir and that the member is running")
 		wantFailure(t, inProcess(t, append(args, "--data-dir", dir, "--timeout", "0s")...), cli.ExitUsage, "--timeout")
 	}
-	wantFailure(t, inProcess(t, "remove"), cli.ExitUsage, "missing argument; usage: coordd remove NAME")
+	wantFailure(
+		t,
+		inProcess(t, "member", "remove"),
+		cli.ExitUsage,
+		"missing argument; usage: coordd member remove NAME",
+	)
 	if os.Geteuid() == 0 {
 		return // root ignores directory permissions
 	}
 	if err := os.Chmod(dir, 0); err != nil {
 		t.Fatal(err)
 	}
-	wantFailure(t, inProcess(t, "remove", "n3", "--data-dir", dir), cli.ExitUnavailable,
+	wantFailure(t, inProcess(t, "member", "remove", "n3", "--data-dir", dir), cli.ExitUnavailable,
 		"permission denied for "+dir, "as root")
 }
 

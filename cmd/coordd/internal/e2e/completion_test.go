@@ -70,9 +70,9 @@ func TestFlagValuesComplete(t *testing.T) {
 		{"serve --data-dir ", dirs},
 		{"serve --config ", files},
 		{"serve --ca ", files},
-		{"remove n1 --admin-socket ", files},
+		{"member remove n1 --admin-socket ", files},
 		{"run job ", files},
-		{"remove ", noFiles},
+		{"member remove ", noFiles},
 		{"copy-to ", dirs},
 		{"lease get job ", noFiles},
 		{"lease get --addr " + nowhere + " ", noFiles}, // unreachable cluster

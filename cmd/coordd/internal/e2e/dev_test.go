@@ -107,12 +107,12 @@ func testDevFailover(t *testing.T, addr, socket string) {
 		t.Fatal(err)
 	}
 
-	wantFailure(t, command(t, "takeover", "--force"), cli.ExitUnavailable,
+	wantFailure(t, command(t, "authority", "takeover", "--force"), cli.ExitUnavailable,
 		"the root register changed", "is still running")
 	var switched admincmd.FailoverView
 	failover := func(to string) {
 		t.Helper()
-		got := command(t, "failover", "--to", to, "-o", "json")
+		got := command(t, "authority", "failover", "--to", to, "-o", "json")
 		before := switched.Epoch
 		if err := json.Unmarshal([]byte(got.stdout), &switched); got.code != 0 || err != nil || switched.To != to ||
 			switched.Epoch <= before {
@@ -125,14 +125,14 @@ func testDevFailover(t *testing.T, addr, socket string) {
 	}
 	failover("fallback")
 	if got := command(t, "status"); got.code != cli.ExitDegraded || !strings.Contains(got.stdout,
-		"in fallback mode") || !strings.Contains(got.stdout, "run coordd failover --to raft") {
+		"in fallback mode") || !strings.Contains(got.stdout, "run coordd authority failover --to raft") {
 		t.Errorf("got %+v, want fallback mode", got)
 	}
 	wantFailure(t, command(t, "run", "long", "--ttl", "5m", "--", "true"), cli.ExitUnavailable,
 		"in fallback mode", "at most 30s")
 	standby := launch(t, "run", "long", "--ttl", "5m", "--wait", "forever", "--", "echo", "started")
 	standby.waitOutput("TTL ceiling", 30*time.Second)
-	if got := command(t, "failover", "--to", "fallback"); got.code != 0 {
+	if got := command(t, "authority", "failover", "--to", "fallback"); got.code != 0 {
 		t.Errorf("a repeated failover: got %+v, want success", got)
 	}
 	failover("raft")

@@ -19,9 +19,9 @@ func TestFailoverShowsProgressOnTerminal(t *testing.T) {
 	}
 	defer silent.Close()
 	for wantText, args := range map[string][]string{
-		"switching to fallback mode: 1s of at most 3s":             {"failover", "--to", "fallback"},
-		"switching to Raft: 1s of at most 3s":                      {"failover", "--to", "raft"},
-		"waiting for the authority lease to expire: 1s of at most": {"takeover", "--force"},
+		"switching to fallback mode: 1s of at most 3s":             {"authority", "failover", "--to", "fallback"},
+		"switching to Raft: 1s of at most 3s":                      {"authority", "failover", "--to", "raft"},
+		"waiting for the authority lease to expire: 1s of at most": {"authority", "takeover", "--force"},
 	} {
 		p := startOnPTY(t, append(append([]string{binary(t)}, args...), "--admin-socket", path, "--timeout", "3s")...)
 		p.waitOutput(wantText)
@@ -32,6 +32,16 @@ func TestFailoverShowsProgressOnTerminal(t *testing.T) {
 			t.Errorf("%v: got %q, want the progress cleared away before the error", args, shown)
 		}
 	}
-	got := command(t, "failover", "--to", "raft", "--admin-socket", path, "--timeout", time.Second.String())
+	got := command(
+		t,
+		"authority",
+		"failover",
+		"--to",
+		"raft",
+		"--admin-socket",
+		path,
+		"--timeout",
+		time.Second.String(),
+	)
 	wantFailure(t, got, cli.ExitUnavailable, "gave up after 1s (--timeout)")
 }

@@ -226,12 +226,12 @@ func TestImportIsRejectedInFallbackMode(t *testing.T) {
 	l.setCounter(500 << 32)
 	failover := func(to string) {
 		t.Helper()
-		if got := command(t, "failover", "--to", to, "--data-dir", s.data(0)); got.code != 0 {
+		if got := command(t, "authority", "failover", "--to", to, "--data-dir", s.data(0)); got.code != 0 {
 			t.Fatalf("got %+v, want authority with %s", got, to)
 		}
 	}
 	failover("fallback")
-	wantFailure(t, l.runImport("--data-dir", s.data(0)), cli.ExitUnavailable, "coordd failover --to raft")
+	wantFailure(t, l.runImport("--data-dir", s.data(0)), cli.ExitUnavailable, "coordd authority failover --to raft")
 	failover("raft")
 	if view := l.importJSON(0); !view.Raised || view.Cluster.Epoch != 501 {
 		t.Errorf("got %+v, want epoch 501", view)

@@ -110,7 +110,7 @@ func TestUsageErrors(t *testing.T) {
 			name: "too many arguments", args: "status a b",
 			want: []string{`unexpected arguments ["a" "b"]; usage: coordd status [NAME]`},
 		},
-		{name: "too few arguments", args: "remove", want: []string{"missing argument; usage: coordd remove NAME"}},
+		{name: "too few arguments", args: "member remove", want: []string{"missing argument; usage: coordd member remove NAME"}},
 		{
 			name: "unknown help topic", args: "help stats",
 			want: []string{`unknown command "stats"`, "did you mean status?"},
@@ -227,19 +227,19 @@ func TestUsageErrors(t *testing.T) {
 			want: []string{`want memory or none`},
 		},
 		{
-			name: "failover without a target", args: "failover --data-dir d",
+			name: "failover without a target", args: "authority failover --data-dir d",
 			want: []string{"--to (or COORDD_TO) is required: pass fallback", "or raft"},
 		},
 		{
-			name: "forced failover to fallback", args: "failover --to fallback --force --data-dir d",
+			name: "forced failover to fallback", args: "authority failover --to fallback --force --data-dir d",
 			want: []string{"--force requires --to raft"},
 		},
 		{
-			name: "failover to an unknown target", args: "failover --to etcd --data-dir d",
+			name: "failover to an unknown target", args: "authority failover --to etcd --data-dir d",
 			want: []string{`invalid --to "etcd": want fallback or raft`},
 		},
 		{
-			name: "takeover without force", args: "takeover --data-dir d",
+			name: "takeover without force", args: "authority takeover --data-dir d",
 			want: []string{"--force is required", "coordd arbiter show"},
 		},
 		{
@@ -302,7 +302,8 @@ func TestHelpShowsTopicsAndFlags(t *testing.T) {
 	for topic, want := range map[string]string{
 		"exit-codes":  "75  another client holds the lease",
 		"environment": "COORDD_ELECTION_TIMEOUT",
-		"serve":       "\nSecurity:\n      --cert file",
+		"serve":       "\nSecurity:\n      --policy file",
+		"run":         "./import.sh\n\nCommon flags:\n      --config file",
 	} {
 		if got := inProcess(t, "help", topic); got.code != 0 || !strings.Contains(got.stdout, want) {
 			t.Errorf("coordd help %s: got %+v, want %q", topic, got, want)

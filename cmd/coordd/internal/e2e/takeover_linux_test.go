@@ -89,7 +89,16 @@ func testLongSiteSplitNeedsForce(t *testing.T) {
 	b.runFor(2 * testRebootstrap)
 	q.waitGraceEnd(q.nodes...)
 	b.waitGrants("the sites still grant leases")
-	if got := command(t, "failover", "--to", "raft", "--force", "--admin-socket", q.socket(0)); got.code != 0 {
+	if got := command(
+		t,
+		"authority",
+		"failover",
+		"--to",
+		"raft",
+		"--force",
+		"--admin-socket",
+		q.socket(0),
+	); got.code != 0 {
 		t.Fatalf("forced failback: %+v", got)
 	}
 	leader, _ := q.waitLeader("a site has formed a group")

@@ -70,21 +70,33 @@ rules:
 	holder.waitOutput("not renewed in time: permission denied", time.Minute)
 	wantFailure(t, run("billing/nightly"), cli.ExitDenied, "lacks acquire")
 
-	wantFailure(t, command(t, append([]string{"transfer-leadership", "n1"}, job...)...), cli.ExitDenied,
+	wantFailure(t, command(t, append([]string{"member", "transfer-leadership", "n1"}, job...)...), cli.ExitDenied,
 		"lacks admin on all names")
 	ops, err := pki.Client(ca.dir, "ops", time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}
-	admin := selfCommand(t, "transfer-leadership", "n1", "--addr", ports.Address(t)+","+addr, "--cert", ops.Cert,
-		"--key", ops.Key, "--ca", ops.CA)
+	admin := selfCommand(
+		t,
+		"member",
+		"transfer-leadership",
+		"n1",
+		"--addr",
+		ports.Address(t)+","+addr,
+		"--cert",
+		ops.Cert,
+		"--key",
+		ops.Key,
+		"--ca",
+		ops.CA,
+	)
 	admin.Env = append(admin.Env, "COORDD_AUTH_TOKEN_FILE="+token) // the flags override it
 	if out, err := admin.CombinedOutput(); err != nil {
 		t.Errorf("remote admin command: %v: %s", err, out)
 	}
 	asOps := []string{"--addr", addr, "--cert", ops.Cert, "--key", ops.Key, "--ca", ops.CA}
 	transfer := func(id string) result {
-		return command(t, slices.Concat([]string{"transfer-leadership", "n1", "--cluster-id", id}, asOps)...)
+		return command(t, slices.Concat([]string{"member", "transfer-leadership", "n1", "--cluster-id", id}, asOps)...)
 	}
 	refused := transfer(strings.Repeat("1", 32))
 	wantFailure(t, refused, cli.ExitUsage, "wrong cluster")
@@ -113,12 +125,19 @@ func TestAdminCommandRefusesTwoClusters(t *testing.T) {
 			t.Fatalf("got %+v, want a cluster that serves", got)
 		}
 	}
-	wantFailure(t, command(t, slices.Concat([]string{"transfer-leadership", "n1", "--addr", strings.Join(addrs, ",")},
-		own.flags())...), cli.ExitUsage, "2 clusters")
+	wantFailure(
+		t,
+		command(t, slices.Concat([]string{"member", "transfer-leadership", "n1", "--addr", strings.Join(addrs, ",")},
+			own.flags())...),
+		cli.ExitUsage,
+		"2 clusters",
+	)
 
 	// A job that holds its lease at neither of them.
 	both := strings.Join(addrs, ",")
-	nested := selfCommand(t, slices.Concat([]string{"transfer-leadership", "n1", "--addr", both}, own.flags())...)
+	nested := selfCommand(
+		t,
+		slices.Concat([]string{"member", "transfer-leadership", "n1", "--addr", both}, own.flags())...)
 	nested.Env = append(nested.Env, "COORDD_JOB_CLUSTER="+strings.Repeat("1", 32)+"@"+both)
 	if out, err := nested.CombinedOutput(); err == nil || !strings.Contains(string(out), "wrong cluster") {
 		t.Errorf("inside a job: got %q, %v, want a refusal", out, err)

@@ -157,7 +157,7 @@ func testDevEvents(t *testing.T, socket string) {
 		"--proof", proof); got.code != cli.ExitLost {
 		t.Errorf("got %+v, want it rejected", got)
 	}
-	if got := command(t, "failover", "--to", "fallback", "--admin-socket", socket); got.code != 0 {
+	if got := command(t, "authority", "failover", "--to", "fallback", "--admin-socket", socket); got.code != 0 {
 		t.Fatalf("failover: got %+v", got)
 	}
 	if got := command(t, "run", "weekly", "--", "true"); got.code != 0 {

@@ -172,7 +172,7 @@ func (o *options) warnOfExpiry(v *view) {
 
 func (o *options) warnOfUnlisted(v *view, s spec) {
 	for _, name := range o.dir.unlisted("member", s.members) {
-		remove := "run coordd remove " + name
+		remove := "run coordd member remove " + name
 		if s.ephemeral {
 			remove = "stop its replicas"
 		}

@@ -138,7 +138,7 @@ func TestRunAgain(t *testing.T) {
 	f.edit("clients:", "clients:\n- {name: ops, names: ['*'], max-ttl: 1m, max-percent: 50}")
 	f.wantChanged("", "a[policy.yaml]b[policy.yaml]ops"+newClient)
 	f.edit("name: a,", "name: a, hosts: [lb], serve: {memory: true, max-ttl: 10s},", "name: b,", "name: c,")
-	f.wantWarning(f.wantChanged("", "a[coordd.yaml member.pem policy.yaml]c"+newMember), "coordd remove b")
+	f.wantWarning(f.wantChanged("", "a[coordd.yaml member.pem policy.yaml]c"+newMember), "coordd member remove b")
 	f.must(os.Link("c/ca/ca.pem", "idp.pem"))
 	f.text += "policy: {revoked: ['member:b'], issuers: [{name: idp, url: 'https://idp', ca: idp.pem}]}"
 	f.wantChanged("", "a[idp.pem policy.yaml]c[idp.pem policy.yaml]")

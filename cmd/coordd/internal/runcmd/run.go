@@ -67,6 +67,7 @@ fencing token in COORDD_FENCING_TOKEN. Pass that to the stores it writes to.`,
 	}
 
 	o.register(cmd.Flags())
+	cli.SetCommonFlags(cmd, cli.ConfigFlag, "addr", "schedule", "once", "wait", "elect", "at-most", "ttl")
 	return cmd
 }
 
@@ -99,7 +100,7 @@ func (o *runOptions) register(fs *pflag.FlagSet) {
 	fs.DurationVar(&o.ttl, "ttl", client.DefaultTTL, "lease lifetime without a renewal, from 3s to 5m")
 	fs.Var(&o.wait, "wait", "how long to wait for the holder, or for an outage to end, before the command starts")
 	fs.BoolVar(&o.elect, "elect", false, "keep campaigning for the lease, and run the command in each term")
-	fs.Var(&o.schedule, "schedule", "like --once, with the latest time of this crontab `expression` as the key")
+	fs.Var(&o.schedule, "schedule", "run once for the latest time of this crontab `expression`, which is the key")
 	o.once.register(fs)
 	fs.DurationVar(&o.atLeast, "at-least", 0, "hold the lease for this long even if the command exits sooner")
 	fs.DurationVar(&o.atMost, "at-most", 0, "terminate the command after this long")
@@ -113,7 +114,7 @@ func (o *runOptions) register(fs *pflag.FlagSet) {
 	fs.StringVar(&o.site, "site", "", "`name` of this machine's site, shown for the holder")
 	fs.IntVar(&o.heldExit, "held-exit", cli.ExitHeld, "exit code if another client holds the lease")
 	fs.BoolVarP(&o.quiet, "quiet", "q", false, "do not report a held lease, late renewals, a signal or the exit code")
-	flagset.EndSection(fs, "Flags")
+	flagset.EndSection(fs, "Running the command")
 	o.dir.register(fs)
 	flagset.EndSection(fs, "Checkpoints")
 	o.conn.Register(fs)

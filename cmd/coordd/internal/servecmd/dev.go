@@ -303,7 +303,7 @@ func devBanner(self string, members []node.Config, state string, took time.Durat
 
 	fmt.Fprintf(&b, "\nFail over to the arbiter and back; holders keep their leases:\n\n")
 	for _, to := range []string{admincmd.ToFallback, admincmd.ToRaft} {
-		fmt.Fprintf(&b, "  %s failover --to %s --admin-socket %s\n", self, to, members[0].AdminSocket)
+		fmt.Fprintf(&b, "  %s authority failover --to %s --admin-socket %s\n", self, to, members[0].AdminSocket)
 	}
 
 	fmt.Fprintf(&b, "  %s authority history\n", self)

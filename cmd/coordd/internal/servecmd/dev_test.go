@@ -31,8 +31,8 @@ Inspect the cluster and the lease:
 	const withArbiter = plain + `
 Fail over to the arbiter and back; holders keep their leases:
 
-  bin/coordd failover --to fallback --admin-socket /tmp/d/n1.sock
-  bin/coordd failover --to raft --admin-socket /tmp/d/n1.sock
+  bin/coordd authority failover --to fallback --admin-socket /tmp/d/n1.sock
+  bin/coordd authority failover --to raft --admin-socket /tmp/d/n1.sock
   bin/coordd authority history
 `
 	for want, store := range map[string]arbiter.Store{plain: nil, withArbiter: arbiter.NewMemory()} {

@@ -12,7 +12,7 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-// NewRecover returns the recover command.
+// NewRecover returns the member recover command.
 func NewRecover() *cobra.Command {
 	var (
 		data                string
@@ -31,9 +31,9 @@ with --check and pick the highest term, then the highest index.
 After its restart the member waits about 5 minutes for unknown leases to expire.
 Never restart the other members with their old data. Pass --epoch if this log may
 have missed an earlier recovery, import or raise-epoch.`,
-		Example: `  coordd recover --data-dir /var/lib/coordd --check
-  coordd recover --data-dir /var/lib/coordd
-  coordd recover --data-dir /var/lib/coordd --holders-stopped --yes -o json`,
+		Example: `  coordd member recover --data-dir /var/lib/coordd --check
+  coordd member recover --data-dir /var/lib/coordd
+  coordd member recover --data-dir /var/lib/coordd --holders-stopped --yes -o json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if data == "" {

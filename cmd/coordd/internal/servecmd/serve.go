@@ -76,6 +76,8 @@ Flags override environment variables, which override the --config file.`,
 	}
 
 	o.register(cmd.Flags())
+	cli.SetCommonFlags(cmd,
+		cli.ConfigFlag, "check", "name", "site", "data-dir", "listen", "arbiter", "arbiter-id", "cert", "key", "ca")
 	return cmd
 }
 
