@@ -6,41 +6,65 @@ import (
 	"github.com/coordd/coordd/internal/protocol/rules"
 )
 
-// nextCandidates returns the takeover candidates for the leader's next write: the members that are
-// reachable or alive at the arbiter (W6). A member without a verdict keeps its status.
+// The takeover candidates are the nodes that may take authority from a Raft leader that has stopped
+// writing the root register. The leader lists them in that register (W6).
+//
+// The list is a trade-off. Every live member should be on it, because any of them may be the one
+// that survives. But during an arbiter outage the leader can serve only while every candidate
+// promises not to take over, so a candidate that cannot promise would stop the cluster.
+
+// nextCandidates returns the takeover candidates for the leader's next write.
 func (m *Machine) nextCandidates() []string {
-	l := m.leader
 	if len(m.node.Candidates) == 0 {
-		return m.r.root.Candidates
+		return m.root.Candidates // the driver has no list
 	}
 
-	// An addition needs the member's promise as soon as it is sent (S5). A member that started
-	// during an arbiter outage cannot give one (V16).
-	deferred := m.on(rules.CandidatesDeferred) && (m.awaitsFirstWrite() || l.lastWrite != 0 && l.unconfirmed)
 	return slices.DeleteFunc(slices.Clone(m.node.Candidates), func(name string) bool {
-		listed := slices.Contains(m.r.root.Candidates, name)
-		switch p := m.absent.find(name); {
-		case !m.on(rules.CandidatesLive) && p != nil && p.alive():
-			return true
-		case p == nil || p.alive():
-			_, sent := l.candidates[name]
-			return !listed && !sent && deferred && name != m.cfg.Name
-		case m.on(rules.CandidatesDropped) && p.dead():
-			return true // it would prevent unanimity (V15)
-		default:
-			return !listed
-		}
+		return !m.shouldBeCandidate(name)
 	})
 }
 
-// hasMajority reports whether most voters have promised. That proves that no later leader was
-// elected before the poll, which the candidates alone may be too few to show (S76).
-func (p *promisePoll) hasMajority() bool {
-	n := 0
-	for _, name := range p.voters {
-		if p.promised[name] {
-			n++
-		}
+// shouldBeCandidate decides about one member, by whether the leader reaches it and otherwise by its
+// heartbeats in the arbiter.
+func (m *Machine) shouldBeCandidate(name string) bool {
+	listed := slices.Contains(m.root.Candidates, name)
+	peer := m.absent.find(name)
+	reachable := peer == nil
+
+	switch {
+	case !m.on(rules.CandidatesLive) && !reachable && peer.alive():
+		return false
+
+	case reachable || peer.alive():
+		_, promiseNeeded := m.leader.candidates[name] // an earlier write has tried to add it
+		return listed || promiseNeeded || name == m.cfg.Name || m.mayAddCandidates()
+
+	case m.on(rules.CandidatesDropped) && peer.dead():
+		return false // it would never promise (V15)
+
+	default:
+		return listed // its heartbeats do not show yet whether it is alive
 	}
-	return n > len(p.voters)/2
+}
+
+// mayAddCandidates reports whether the arbiter seems to accept this leader's writes. The leader needs
+// a new candidate's promise as soon as it sends the write that adds it (S5). A member that started
+// during an arbiter outage cannot give one (V16).
+func (m *Machine) mayAddCandidates() bool {
+	if !m.on(rules.CandidatesDeferred) {
+		return true
+	}
+
+	writeInDoubt := m.leader.hasWritten() && m.leader.unconfirmed
+
+	return !m.awaitsFirstWrite() && !writeInDoubt
+}
+
+// IsCandidate reports whether this leader has recorded name as a takeover candidate in its term.
+func (m *Machine) IsCandidate(name string) bool {
+	if m.leader == nil || !m.leader.hasWritten() {
+		return false
+	}
+
+	return m.root.Owner == m.leaderOwner() && slices.Contains(m.root.Candidates, name)
 }

@@ -12,19 +12,27 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// In a cluster of ephemeral members, the root register decides who is a member, and the Raft configuration
-// follows it (section 7b). Raft cannot decide that itself, because members also come and go while it has no quorum.
+// Ephemeral members have no disk and a new name at every start, like the replicas of an application
+// (section 7b). Two things are different in a cluster of them.
+//
+// The root register in the arbiter decides who is a member, and the Raft configuration follows it.
+// Raft cannot decide that itself, because members also come and go while it has no quorum.
+//
+// And all takeover candidates may be gone for good, so a new node must be able to take over. The
+// leader does not ask that node for a promise not to. So promises keep the leader's window open only
+// for a limited time after its last write of the root register, and the new node waits that long.
 
 // promiseLimitLeases is Params.PromiseLimit in authority leases. Safety needs all nodes to agree on it.
 const promiseLimitLeases = 15
 
-// PromiseLimit returns how long after a leader's last write the promises of ephemeral members can keep its window
-// open (E1). It is also how long new members wait after all others have crashed (E2).
+// PromiseLimit returns how long after a leader's last write the promises of ephemeral members can
+// keep its window open (E1). It is also how long new members wait after all others have crashed (E2).
 func (p Params) PromiseLimit() time.Duration { return promiseLimitLeases * p.Lease() }
 
 // ErrMemberKind means that an ephemeral node found a cluster of fixed members, or the reverse.
 var ErrMemberKind = errors.New("ephemeral and fixed members cannot be mixed")
 
+// checkMemberKind returns an error unless this node is of the same kind as the members in root.
 func (m *Machine) checkMemberKind(root *Root) error {
 	if root.Ephemeral == m.cfg.Ephemeral {
 		return nil
@@ -41,7 +49,7 @@ func (m *Machine) checkMemberKind(root *Root) error {
 
 // limitPromisedWindow returns the end of a window that promises would extend to until (E1).
 func (m *Machine) limitPromisedWindow(until clock.Instant) clock.Instant {
-	root := &m.r.root
+	root := &m.root
 	if !root.Ephemeral || !m.on(rules.PromiseLimit) {
 		return until
 	}
@@ -50,18 +58,20 @@ func (m *Machine) limitPromisedWindow(until clock.Instant) clock.Instant {
 	return min(until, limit)
 }
 
-// awaitsPromiseLimit reports whether this node may take over although no leader needs its promise (E2).
+// awaitsPromiseLimit reports whether this node is no takeover candidate, but may take over once the
+// promise limit has passed (E2).
 func (m *Machine) awaitsPromiseLimit() bool {
-	root := &m.r.root
-	if !root.Ephemeral || root.Mode != Raft || m.force != nil {
+	root := &m.root
+	if !root.Ephemeral || root.Mode != Raft || m.Forcing() {
 		return false
 	}
 
 	return m.on(rules.TakeoverAnyNode) && !slices.Contains(root.Candidates, m.cfg.Name)
 }
 
-// RegisterName returns the part of a key that identifies a member's own registers. Registers are never deleted, so
-// ephemeral members reuse them (E3). Nodes that are not members share slot 0.
+// RegisterName returns the part of a key that identifies a member's own registers, such as its
+// heartbeat. Registers are never deleted, so ephemeral members use numbered slots, which later ones
+// reuse (E3). Nodes that are not members share slot 0.
 func (r *Root) RegisterName(member string) string {
 	if !r.Ephemeral {
 		return member
@@ -97,17 +107,19 @@ func (r *Root) assignSlots(previous *Root) {
 	}
 }
 
-// deadMembers returns the server IDs of the ephemeral members that this node may remove (E4). Outside fallback mode,
-// only the owner can tell, because a member that reaches the owner writes no heartbeats.
-func (m *Machine) deadMembers() (ids []string) {
-	root := &m.r.root
+// deadMembers returns the server IDs of the ephemeral members that this node may remove because their
+// heartbeats have stopped (E4). Outside fallback mode, only the owner of the root register can tell,
+// because a member that reaches the owner writes no heartbeats.
+func (m *Machine) deadMembers() []string {
+	root := &m.root
 	mayJudge := root.Mode == Fallback || root.Owner.Node == m.cfg.Name
 	if !root.Ephemeral || !mayJudge {
 		return nil
 	}
 
+	var ids []string
 	for _, member := range root.Members {
-		if p := m.absent.find(member.Name); p != nil && p.dead() {
+		if peer := m.absent.find(member.Name); peer != nil && peer.dead() {
 			ids = append(ids, member.ServerID)
 		}
 	}
@@ -117,7 +129,7 @@ func (m *Machine) deadMembers() (ids []string) {
 
 // trackMembership follows an ephemeral cluster from the current version of the root register to next.
 func (m *Machine) trackMembership(next *Root) {
-	root := &m.r.root
+	root := &m.root
 	if !next.Ephemeral {
 		return
 	}
@@ -126,19 +138,20 @@ func (m *Machine) trackMembership(next *Root) {
 		m.mustRejoin = true
 	}
 
-	// A member that had no reason to write heartbeats until now must not count as dead.
+	// A member that had no reason to write heartbeats until now must not count as dead (V37).
 	authorityMoved := next.Mode != root.Mode || next.Owner.Node != root.Owner.Node
 	if authorityMoved && m.on(rules.VerdictsReset) {
-		for _, p := range m.absent {
-			p.advanced = p.alive()
-			p.unchanged = 0
+		for _, peer := range m.absent {
+			peer.advanced = peer.alive() // or resetting the count would make a dead member look alive
+			peer.unchanged = 0
 		}
 	}
 }
 
-// removeInFallback removes dead members, and this one if it is leaving. Fallback mode may have no leader to do that.
+// removeInFallback removes dead members, and this one if it is leaving. Fallback mode may have no
+// leader to do that.
 func (m *Machine) removeInFallback(now clock.Instant) Action {
-	root := &m.r.root
+	root := &m.root
 	if !root.Ephemeral || root.Mode != Fallback {
 		return nil
 	}
@@ -154,22 +167,24 @@ func (m *Machine) removeInFallback(now clock.Instant) Action {
 	next := root.clone()
 	next.remove(ids)
 
-	return m.writeAction(now, forMember, next)
+	return m.write(now, forMember, next)
 }
 
 // wasRemoved reports whether this ephemeral node still has the identity under which it was removed.
 func (m *Machine) wasRemoved() bool {
-	root := &m.r.root
+	root := &m.root
 	return root.Ephemeral && (m.mustRejoin || slices.Contains(root.Removed, m.node.Self.ServerID))
 }
 
-// Leave makes an ephemeral node stop joining groups and failing back, and remove itself in fallback mode (E5). A later
-// Handover does not pin the cluster. In Raft mode, the caller must ask the leader for the removal.
+// Leave makes an ephemeral node stop joining groups and failing back, and remove itself in fallback
+// mode (E5). A later Handover does not pin the cluster. In Raft mode, the caller must ask the leader
+// for the removal.
 func (m *Machine) Leave() { m.leaving = true }
 
-// mayLeaveFallback reports whether this node is leaving, and no handover or survey is likely to need it.
+// mayLeaveFallback reports whether this node is leaving, and is no longer likely to be needed for
+// copying the leases to the arbiter, by its own handover or by a survey of its Raft log.
 func (m *Machine) mayLeaveFallback(now clock.Instant) bool {
-	root := &m.r.root
+	root := &m.root
 	if !m.leaving || root.Mode != Fallback || m.handover != nil {
 		return false
 	}
@@ -179,5 +194,5 @@ func (m *Machine) mayLeaveFallback(now clock.Instant) bool {
 
 // LeftInFallback reports whether the cluster is in fallback mode, and Leave has completed.
 func (m *Machine) LeftInFallback(now clock.Instant) bool {
-	return m.mayLeaveFallback(now) && !m.r.root.Lists(m.cfg.Name)
+	return m.mayLeaveFallback(now) && !m.root.Lists(m.cfg.Name)
 }

@@ -10,14 +10,21 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// handover tracks a planned switch from Raft to fallback mode (section 8).
+// handover tracks a planned switch from Raft mode to fallback mode, in which every node serves
+// leases from the shards in the arbiter (section 8).
+//
+// After a takeover, nothing new is granted for a grace period, because the shards do not have the
+// old leases. A leader that gives up authority itself can do better. It closes its window, which
+// means that it stops serving. It then records fallback mode in the root register, copies its leases
+// to the shards, and ends the grace period at once.
 type handover struct {
 	stage      stage
-	epoch      uint32 // the new fallback epoch; 0 before stageWrite
-	installing bool   // Install has been issued
-	done       func(error)
+	epoch      uint32      // the new fallback epoch; 0 before stageWrite
+	installing bool        // Install has been issued
+	done       func(error) // see Machine.Handover
 }
 
+// stage is the progress of a handover, which passes through the stages in order.
 type stage uint8
 
 const (
@@ -28,155 +35,216 @@ const (
 	stageEndGrace              // end the grace period
 )
 
-// Handover starts a handover. The cluster then stays in fallback mode until Unpin. done is called
-// once, when the grace period has ended or the handover has failed. It must not call the Machine.
+// Handover starts a handover. The cluster then stays in fallback mode until Unpin, unless this node
+// has called Leave. done is called once, when the grace period has ended or the handover has failed.
+// It must not call the Machine.
 func (m *Machine) Handover(now clock.Instant, done func(error)) {
-	switch {
-	case m.handover != nil:
-		done(&leases.UnavailableError{Reason: "a handover is already in progress"})
-	case m.rootErr != nil:
-		done(errs.Errorf(leases.ErrUnavailable, "%v", m.rootErr))
-	case m.r.root.Mode != Raft || !m.ready() || m.leader.opened == 0 || !now.Before(m.leader.until):
-		done(&leases.UnavailableError{Reason: "this node is not the leader or its authority lease has expired"})
-	case m.r.root.Epoch >= tokens.MaxEpoch:
-		done(&leases.ExhaustedError{Resource: "epochs", Limit: uint64(tokens.MaxEpoch)})
-	default:
-		m.handover = &handover{done: done}
-	}
-}
-
-func (m *Machine) finishHandover(err error) {
-	if h := m.handover; h != nil {
-		m.handover = nil
-		h.done(err)
-	}
-}
-
-// abortHandover fails the current handover, if any. The error matches leases.ErrUnknownOutcome if
-// the write took effect or still can, and leases.ErrUnavailable otherwise.
-func (m *Machine) abortHandover(reason string) {
-	h := m.handover
-	root := &m.r.root
-	if h != nil && h.epoch != 0 &&
-		(m.pendingTakeover() != 0 || root.Mode == Fallback && root.Epoch == h.epoch && root.Pinned) {
-		m.finishHandover(fmt.Errorf("%w: the cluster may now be pinned in fallback mode: %s",
-			leases.ErrUnknownOutcome, reason))
+	if err := m.checkHandover(now); err != nil {
+		done(err)
 		return
 	}
-	m.finishHandover(&leases.UnavailableError{Reason: reason})
+
+	m.handover = &handover{done: done}
 }
 
+// checkHandover returns why a handover cannot start, or nil.
+func (m *Machine) checkHandover(now clock.Instant) error {
+	if m.handover != nil {
+		return &leases.UnavailableError{Reason: "a handover is already in progress"}
+	}
+	if m.rootErr != nil {
+		return errs.Errorf(leases.ErrUnavailable, "%v", m.rootErr)
+	}
+
+	leading := m.root.Mode == Raft && m.ready()
+	windowOpen := leading && m.leader.hasOpened() && now.Before(m.leader.until)
+	if !windowOpen {
+		return &leases.UnavailableError{Reason: "this node is not the leader or its authority lease has expired"}
+	}
+
+	if m.root.Epoch >= tokens.MaxEpoch {
+		return &leases.ExhaustedError{Resource: "epochs", Limit: uint64(tokens.MaxEpoch)}
+	}
+
+	return nil
+}
+
+// HandingOver reports whether a handover in progress has closed this leader's window.
+func (m *Machine) HandingOver() bool { return m.handover != nil && m.handover.stage >= stageDrain }
+
+// stepHandover returns the action of the handover's current stage, if it is due.
 func (m *Machine) stepHandover(now clock.Instant) Action {
 	h := m.handover
-	l := m.leader
-	if h == nil || l == nil {
+	if h == nil || m.leader == nil {
 		return nil
 	}
 
-	// If another leader has written the root register since, it may have an open window (S58).
-	superseded := m.on(rules.HandoverOwner) && m.r.root.Owner != Owner{Node: m.cfg.Name, Term: l.term}
-	valid := m.r.root.Mode == Raft && !superseded
-	if h.stage > stageWrite {
-		valid = m.r.root.Mode == Fallback && m.r.root.Epoch == h.epoch
-	}
-	if !valid {
-		l.suspended = false
+	if !m.handoverMayContinue() {
+		m.leader.suspended = false
 		m.abortHandover("authority changed during the handover")
 		return nil
 	}
 
 	switch h.stage {
 	case stageWait:
-		if l.opened == 0 {
-			return nil
-		}
-		if m.on(rules.HandoverWait) && now.Before(l.opened.Add(leases.AddDrift(m.lease()))) {
-			return nil // an earlier leader's window may still be open (S8)
-		}
-		h.stage = stageDrain
-		l.suspended = true
-		if !m.on(rules.HandoverDrain) {
-			h.stage = stageWrite
-			return m.stepHandover(now)
-		}
-		return Drain{}
+		return m.startDrain(now)
+
 	case stageWrite:
-		next := m.r.root.clone()
-		next.Epoch++
-		next.Mode = Fallback
-		next.GraceDone = false
-		next.Pinned = !m.leaving
-		next.Owner = Owner{Node: m.cfg.Name, Term: l.term}
-		next.recordTransition(m.cfg.Name, Handover, m.node.Now)
-		h.epoch = next.Epoch
-		return m.writeAction(now, forHandover, next)
+		return m.writeHandover(now)
+
 	case stageInstall:
 		if h.installing {
 			return nil
 		}
 		h.installing = true
-		return Install{Epoch: h.epoch, RaftEpoch: m.r.root.RaftEpoch}
+
+		return Install{Epoch: h.epoch, RaftEpoch: m.root.RaftEpoch}
+
 	case stageEndGrace:
-		if m.r.root.GraceDone {
-			m.finishHandover(nil)
-			return nil
+		if !m.root.GraceDone {
+			return m.writeGraceDone(now)
 		}
-		next := m.r.root.clone()
-		next.GraceDone = true
-		return m.writeAction(now, forGrace, next)
+		m.finishHandover(nil)
 	}
+
 	return nil
 }
 
+// handoverMayContinue reports whether the root register is as the handover's stage expects.
+func (m *Machine) handoverMayContinue() bool {
+	if h := m.handover; h.stage > stageWrite {
+		return m.root.Mode == Fallback && m.root.Epoch == h.epoch
+	}
+
+	// If another leader has written the root register since, it may have an open window (S58).
+	superseded := m.on(rules.HandoverOwner) && m.root.Owner != m.leaderOwner()
+
+	return m.root.Mode == Raft && !superseded
+}
+
+// startDrain closes the window, once this leader is the only one that can have one.
+func (m *Machine) startDrain(now clock.Instant) Action {
+	l := m.leader
+	if !l.hasOpened() {
+		return nil
+	}
+	if m.on(rules.HandoverWait) && now.Before(l.opened.Add(leases.AddDrift(m.lease()))) {
+		return nil // an earlier leader's window may still be open (S8)
+	}
+
+	l.suspended = true
+	if !m.on(rules.HandoverDrain) {
+		m.handover.stage = stageWrite
+		return m.writeHandover(now)
+	}
+
+	m.handover.stage = stageDrain
+
+	return Drain{}
+}
+
+// drained handles the result of Drain.
 func (m *Machine) drained(err error) {
 	h := m.handover
-	switch {
-	case h == nil || h.stage != stageDrain:
-	case err != nil: // nothing was written, so this leader can resume serving
+	if h == nil || h.stage != stageDrain {
+		return
+	}
+
+	if err != nil {
+		// Nothing was written, so this leader can resume serving.
 		if m.leader != nil {
 			m.leader.suspended = false
 		}
-		m.finishHandover(errs.Errorf(leases.ErrUnavailable, "handover aborted: cannot finish pending proposals: %v",
-			err))
-	default:
-		h.stage = stageWrite
+
+		err = errs.Errorf(leases.ErrUnavailable, "handover aborted: cannot finish pending proposals: %v", err)
+		m.finishHandover(err)
+		return
 	}
+
+	h.stage = stageWrite
 }
 
+// writeHandover starts the fallback epoch. It also pins the cluster in that mode, or this leader
+// would fail back at once. A leader that is leaving wants the other nodes to do just that (E5).
+func (m *Machine) writeHandover(now clock.Instant) Action {
+	next := m.root.clone()
+	next.Epoch++
+	next.Mode = Fallback
+	next.GraceDone = false
+	next.Pinned = !m.leaving
+	next.Owner = m.leaderOwner()
+	next.recordTransition(m.cfg.Name, Handover, m.node.Now)
+
+	m.handover.epoch = next.Epoch
+
+	return m.write(now, forHandover, next)
+}
+
+// handoverWritten handles the success of writeHandover's write.
 func (m *Machine) handoverWritten() {
-	if h := m.handover; h != nil && h.stage == stageWrite && m.r.root.Epoch == h.epoch {
+	if h := m.handover; h != nil && h.stage == stageWrite && m.root.Epoch == h.epoch {
 		h.stage = stageInstall
 	}
 }
 
 // handoverWriteFailed handles a write of the root register that failed or has an unknown outcome.
-// This node makes no promises while the write can still take effect (S2).
 func (m *Machine) handoverWriteFailed() {
 	h := m.handover
-	l := m.leader
-	if h == nil || l == nil || h.stage != stageWrite || m.pendingTakeover() != 0 {
-		return // the next read resolves an unknown outcome
+	if h == nil || m.leader == nil || h.stage != stageWrite {
+		return
 	}
-	l.suspended = false
+
+	// While the write can still take effect, the window stays closed and this node makes no promises
+	// (S2). A later read or retry resolves the outcome.
+	if m.takeoverPending() {
+		return
+	}
+
+	m.leader.suspended = false
 	m.abortHandover("cannot confirm the write to the root register")
 }
 
-// installed handles the result of Install. After a failure the grace period runs its full length.
+// installed handles the result of Install. After a failure, the grace period continues as it would
+// after a takeover.
 func (m *Machine) installed(a Install, err error) {
 	h := m.handover
-	switch {
-	case h == nil || h.stage != stageInstall || h.epoch != a.Epoch:
-	case err != nil:
-		m.finishHandover(
-			fmt.Errorf(
-				"the cluster is pinned in fallback mode, but some leases were not copied and their holders must "+
-					"reclaim them: %w", err,
-			),
-		)
-	default:
-		h.stage = stageEndGrace
+	if h == nil || h.stage != stageInstall || h.epoch != a.Epoch {
+		return
 	}
+
+	if err != nil {
+		err = fmt.Errorf("the cluster is pinned in fallback mode, but some leases were not copied and their "+
+			"holders must reclaim them: %w", err)
+		m.finishHandover(err)
+		return
+	}
+
+	h.stage = stageEndGrace
 }
 
-// HandingOver reports whether a handover in progress has closed this leader's window.
-func (m *Machine) HandingOver() bool { return m.handover != nil && m.handover.stage >= stageDrain }
+// abortHandover fails the current handover, if any. The error matches leases.ErrUnknownOutcome if
+// the write took effect or still can, and leases.ErrUnavailable otherwise.
+func (m *Machine) abortHandover(reason string) {
+	h := m.handover
+	if h == nil {
+		return
+	}
+
+	attempted := h.epoch != 0
+	tookEffect := m.root.Mode == Fallback && m.root.Epoch == h.epoch && m.root.Pinned
+	mayBePinned := tookEffect || m.takeoverPending()
+	if attempted && mayBePinned {
+		err := fmt.Errorf("%w: the cluster may now be pinned in fallback mode: %s", leases.ErrUnknownOutcome, reason)
+		m.finishHandover(err)
+		return
+	}
+
+	m.finishHandover(&leases.UnavailableError{Reason: reason})
+}
+
+// finishHandover ends the handover in progress, and reports its result.
+func (m *Machine) finishHandover(err error) {
+	done := m.handover.done
+	m.handover = nil
+	done(err)
+}

@@ -9,14 +9,23 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// Heartbeats distinguish a partitioned member from a dead one (H1). A wrong verdict costs only
-// availability. A fully connected cluster with a working leader neither writes nor reads them.
+// A member that this node cannot reach may be dead, or only on the other side of a partition. The
+// difference decides whether it stays a takeover candidate, and whether a new Raft group may leave
+// it out. The arbiter, the external store that both sides may still reach, settles the question.
+// Each member has a heartbeat register there, which it writes while it is cut off from the others.
+// They read that register, and see whether its version advances (H1).
+//
+// A heartbeat also shows its writer whether the arbiter accepts its writes. A node needs to know
+// that before it offers to lead or tries to take over.
+//
+// A wrong verdict costs only availability. A fully connected cluster with a working leader neither
+// writes nor reads heartbeats.
 
 // HeartbeatKey returns the key of a member's heartbeat register. Only its version matters.
 func (r *Root) HeartbeatKey(member string) string { return "heartbeat/" + r.RegisterName(member) }
 
-// WriteHeartbeat writes this node's heartbeat register. Report the result to HeartbeatWritten. Report
-// arbiter.ErrUnknown only if a later read finds the register unchanged.
+// WriteHeartbeat writes this node's heartbeat register. Report the result to HeartbeatWritten.
+// Report arbiter.ErrUnknown only if a later read finds the register unchanged.
 type WriteHeartbeat struct {
 	Key   string
 	From  arbiter.Version
@@ -35,58 +44,73 @@ type LoadHeartbeat struct {
 func (WriteHeartbeat) action() {}
 func (LoadHeartbeat) action()  {}
 
-// deadAfter is the number of unchanged reads after which a member is dead. Counting reads instead
-// of time keeps an arbiter outage or a pause of the reader from making members look dead.
-const deadAfter = 4
+const (
+	// deadAfter is the number of unchanged reads after which a member is dead. Counting reads instead
+	// of time keeps an arbiter outage or a pause of the reader from making members look dead.
+	deadAfter = 4
+
+	// hangingAfter is the number of lost heartbeats after which this node assumes that its other
+	// writes would hang too (V30).
+	hangingAfter = 2
+)
 
 // heartbeat is the state of the periodic requests to one heartbeat register.
 type heartbeat struct {
-	version arbiter.Version
-	busy    bool
-	next    clock.Instant
+	version arbiter.Version // the latest that is known
+	busy    bool            // a request is in flight
+	next    clock.Instant   // earliest start of the next request
 }
 
-// start reports whether a request is due, and marks it as in flight if so.
-func (h *heartbeat) start(now clock.Instant) bool {
-	if h.busy || now.Before(h.next) {
-		return false
-	}
-	h.busy = true
-	return true
-}
+// due reports whether the next request may start.
+func (h *heartbeat) due(now clock.Instant) bool { return !h.busy && !now.Before(h.next) }
 
 // ownHeartbeat is the state of this node's register.
 type ownHeartbeat struct {
 	heartbeat
-	wroteAt clock.Instant // end of the latest write, or 0 if that failed
-	lost    int           // writes with an unknown outcome since one succeeded or the root register changed
+	succeeded bool          // the latest finished write took effect
+	wroteAt   clock.Instant // end of the latest successful write
+
+	// lostWrites counts the writes with an unknown outcome since the arbiter last responded to one,
+	// or the root register changed.
+	lostWrites int
 }
 
-// finish records the result of a write. It reports whether the arbiter showed the register's version.
+// finish records the result of a write from the given version. It reports whether the arbiter
+// showed the register's version.
 func (h *ownHeartbeat) finish(now clock.Instant, from arbiter.Version, err error) (responded bool) {
 	h.busy = false
-	h.wroteAt = 0
-	if errors.Is(err, arbiter.ErrUnknown) {
-		h.lost++
-	} else if !errors.Is(err, arbiter.ErrUnreachable) { // a failure does not show that writes no longer hang
-		h.lost = 0
+	h.succeeded = err == nil
+
+	switch {
+	case errors.Is(err, arbiter.ErrUnknown):
+		h.lostWrites++
+	case errors.Is(err, arbiter.ErrUnreachable):
+		// A write that fails without effect does not show that writes have stopped hanging.
+	default:
+		h.lostWrites = 0
 	}
+
 	if err == nil {
 		h.version = from + 1
 		h.wroteAt = now
-	} else if conflict, ok := errors.AsType[*arbiter.ConflictError](err); ok { // after a restart or a lost response
-		h.version = conflict.Found.Version
-	} else {
-		return false
+		return true
 	}
-	return true
+
+	// The known version is out of date after a restart or a lost response.
+	if conflict, ok := errors.AsType[*arbiter.ConflictError](err); ok {
+		h.version = conflict.Found.Version
+		return true
+	}
+
+	return false
 }
 
 // absentPeer is a member that this node cannot reach. At first it is neither alive nor dead.
 type absentPeer struct {
 	heartbeat
 	name      string
-	readAt    clock.Instant // start of the last successful read; 0 if none
+	read      bool          // a read has succeeded, so version and readAt are valid
+	readAt    clock.Instant // start of the last successful read
 	advanced  bool          // the version has changed since the first read
 	unlisted  bool          // it is ephemeral and not a member, so it has no register
 	unchanged int           // reads since the version last changed
@@ -101,6 +125,7 @@ type absentPeers []*absentPeer
 // set replaces the members, and keeps the state of those that stay.
 func (a *absentPeers) set(names []string) {
 	*a = slices.DeleteFunc(*a, func(p *absentPeer) bool { return !slices.Contains(names, p.name) })
+
 	for _, name := range names {
 		if a.find(name) == nil {
 			*a = append(*a, &absentPeer{name: name})
@@ -115,122 +140,172 @@ func (a absentPeers) find(name string) *absentPeer {
 			return p
 		}
 	}
+
 	return nil
 }
 
 // names returns the sorted names of the peers that match.
-func (a absentPeers) names(match func(*absentPeer) bool) (names []string) {
+func (a absentPeers) names(match func(*absentPeer) bool) []string {
+	var names []string
 	for _, p := range a {
 		if match(p) {
 			names = append(names, p.name)
 		}
 	}
+
 	slices.Sort(names)
+
 	return names
 }
 
+// reaches reports whether name is this node or one that is connected to it.
 func (m *Machine) reaches(name string) bool {
 	return name == m.cfg.Name || slices.Contains(m.node.Alive, name)
 }
 
 // trackAbsent updates m.absent from the node's state and the root register.
 func (m *Machine) trackAbsent() {
-	names := make([]string, 0, 16) // stays on the stack
-	names = append(append(names, m.r.root.Candidates...), m.node.Candidates...)
-	for _, member := range m.r.root.Members {
+	names := make([]string, 0, 16) // a constant capacity keeps the list on the stack
+	names = append(names, m.root.Candidates...)
+	names = append(names, m.node.Candidates...)
+	for _, member := range m.root.Members {
 		names = append(names, member.Name)
 	}
-	m.absent.set(slices.DeleteFunc(names, m.reaches))
 
-	for _, p := range m.absent {
-		p.unlisted = m.isUnlisted(p.name)
+	m.absent.set(slices.DeleteFunc(names, m.reaches))
+	for _, peer := range m.absent {
+		peer.unlisted = m.isUnlisted(peer.name)
 	}
 }
 
 // isUnlisted reports whether the cluster has ephemeral members, and name is not one of them.
 func (m *Machine) isUnlisted(name string) bool {
-	return m.r.root.Ephemeral && !m.r.root.Lists(name)
+	return m.root.Ephemeral && !m.root.Lists(name)
 }
 
-// cutOff reports whether a node that could exclude this one may be out of reach: the owner or, in
-// fallback mode, any member. Any ephemeral node may then remove this one, even over a link that works one way.
+// cutOff reports whether a node that could exclude this one may be unable to reach it.
 func (m *Machine) cutOff() bool {
-	if m.r.root.Mode == Fallback {
-		return m.r.root.Ephemeral || len(m.absent) > 0 || !m.node.HasLeader
+	// Outside fallback mode, only the owner of the root register drops candidates and members.
+	if m.root.Mode != Fallback {
+		return !m.reaches(m.root.Owner.Node)
 	}
-	return !m.reaches(m.r.root.Owner.Node)
+
+	// In fallback mode, any ephemeral node may remove this one. Their link may work in only one
+	// direction, so it is not enough that this node reaches all others.
+	if m.root.Ephemeral {
+		return true
+	}
+
+	// Any other member may form a new Raft group without this one.
+	return len(m.absent) > 0 || !m.node.HasLeader
 }
 
-// leaderStalled reports whether the leader has missed two writes, and may soon need a successor.
+// leaderStalled reports whether the leader has missed two writes of the root register, and may soon
+// need a successor. This node can tell that only while its own reads succeed.
 func (m *Machine) leaderStalled(now clock.Instant) bool {
-	return m.r.root.Mode == Raft && m.ArbiterReachable(now) &&
-		m.unchangedTo.Sub(m.unchangedFrom) >= m.durations.StallTimeout
+	if m.root.Mode != Raft || !m.ArbiterReachable(now) {
+		return false
+	}
+
+	return m.unchangedTo.Sub(m.unchangedFrom) >= m.durations.StallTimeout
 }
 
-// leaderMayNeedSuccessor reports whether the last write's window has closed, and a member is out of reach, so that
-// promises cannot keep it open.
+// leaderMayNeedSuccessor reports whether the leader may have lost the right to serve. The time that
+// its last write gave it is over, and a member is out of reach, so promises cannot extend it.
 func (m *Machine) leaderMayNeedSuccessor(now clock.Instant) bool {
 	return len(m.absent) > 0 && !now.Before(m.windowsClosed)
 }
 
-// CanLead reports whether this node could open a window as a new leader. Reads do not show that, because an
-// arbiter may reject only writes (V29). It is meaningful only while the leader makes no writes.
+// CanLead reports whether this node could write the root register as a new leader. Reads do not
+// show that, because an arbiter may reject only writes (V29). The result is meaningful only while
+// the leader makes no writes, because this node may write no heartbeats otherwise.
 func (m *Machine) CanLead(now clock.Instant) bool {
-	wrote := m.heartbeat.wroteAt != 0 && now.Sub(m.heartbeat.wroteAt) <= m.durations.OutageTimeout
-	return m.ArbiterReachable(now) && (wrote || !m.on(rules.TransferWritable))
+	if !m.ArbiterReachable(now) {
+		return false
+	}
+	if !m.on(rules.TransferWritable) {
+		return true
+	}
+
+	return m.heartbeat.succeeded && now.Sub(m.heartbeat.wroteAt) <= m.durations.OutageTimeout
 }
 
-// exchangeHeartbeats reads the heartbeats of absent members. It writes this node's heartbeat while it is
-// cut off, and to learn which node could lead.
+// exchangeHeartbeats starts the next heartbeat request that is due.
 func (m *Machine) exchangeHeartbeats(now clock.Instant) Action {
+	// Write while others may think that this node is dead, and to learn whether it could lead.
 	needed := m.cutOff() || m.leaderStalled(now)
-	if needed && !m.isUnlisted(m.cfg.Name) && m.heartbeat.start(now) {
+	if needed && !m.isUnlisted(m.cfg.Name) && m.heartbeat.due(now) {
+		m.heartbeat.busy = true
+
 		return WriteHeartbeat{
-			Key:   m.r.root.HeartbeatKey(m.cfg.Name),
+			Key:   m.root.HeartbeatKey(m.cfg.Name),
 			From:  m.heartbeat.version,
 			Write: arbiter.Write{Nonce: m.cfg.Nonce(), Data: []byte("{}"), By: m.cfg.Name},
 			sent:  now,
 		}
 	}
 
-	for _, p := range m.absent {
-		if !p.unlisted && p.start(now) {
-			return LoadHeartbeat{Member: p.name, Key: m.r.root.HeartbeatKey(p.name), peer: p, sent: now}
+	for _, peer := range m.absent {
+		if !peer.unlisted && peer.due(now) {
+			peer.busy = true
+			return LoadHeartbeat{Member: peer.name, Key: m.root.HeartbeatKey(peer.name), peer: peer, sent: now}
 		}
 	}
+
 	return nil
 }
 
 // HeartbeatWritten reports the result of a WriteHeartbeat.
 func (m *Machine) HeartbeatWritten(now clock.Instant, a WriteHeartbeat, err error) {
-	h := &m.heartbeat
-	switch responded := h.finish(now, a.From, err); {
-	case !responded && h.lost > 0 && m.cutOff(): // a takeover may wait for the next one (V30)
-		h.next = a.sent.Add(m.durations.RetryDelay)
-	case err != nil && (responded || m.cutOff() || m.leaderMayNeedSuccessor(now)): // holders may have only seconds left
-		h.next = now.Add(m.durations.RetryDelay)
-	default: // after a failure, this leaves a throttled arbiter to the leader
-		h.next = now.Add(m.durations.HeartbeatInterval)
+	own := &m.heartbeat
+	responded := own.finish(now, a.From, err)
+	if err == nil {
+		own.next = now.Add(m.durations.HeartbeatInterval)
+		return
+	}
+
+	switch {
+	case responded:
+		// The write had the wrong version. The next one has the right one.
+		own.next = now.Add(m.durations.RetryDelay)
+
+	case own.lostWrites > 0 && m.cutOff():
+		// This node's takeover may be waiting for a heartbeat to succeed (V30). The time that this
+		// write took counts toward the delay.
+		own.next = a.sent.Add(m.durations.RetryDelay)
+
+	case m.cutOff() || m.leaderMayNeedSuccessor(now):
+		// Service may depend on this node, and lease holders may have only seconds left.
+		own.next = now.Add(m.durations.RetryDelay)
+
+	default:
+		// The arbiter may be throttling requests, so leave its capacity to the leader.
+		own.next = now.Add(m.durations.HeartbeatInterval)
 	}
 }
 
 // HeartbeatLoaded reports the result of a LoadHeartbeat.
 func (m *Machine) HeartbeatLoaded(now clock.Instant, a LoadHeartbeat, version arbiter.Version, err error) {
-	p := a.peer
-	p.busy, p.next = false, now.Add(m.durations.HeartbeatInterval)
-	switch {
-	case err != nil:
+	peer := a.peer
+	peer.busy = false
+	peer.next = now.Add(m.durations.HeartbeatInterval)
+	if err != nil {
 		return
-	case p.readAt == 0:
-	case version == p.version:
-		p.unchanged++
-	default:
-		p.advanced = true
-		p.unchanged = 0
 	}
 
-	p.version = version
-	p.readAt = a.sent
+	switch {
+	case !peer.read:
+		// There is nothing to compare the first read with.
+	case version == peer.version:
+		peer.unchanged++
+	default:
+		peer.advanced = true
+		peer.unchanged = 0
+	}
+
+	peer.read = true
+	peer.readAt = a.sent
+	peer.version = version
 }
 
 // Partitioned returns the sorted names of the members that this node cannot reach although their

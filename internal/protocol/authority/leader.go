@@ -1,7 +1,6 @@
 package authority
 
 import (
-	"errors"
 	"slices"
 
 	"github.com/coordd/coordd/arbiter"
@@ -11,154 +10,164 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// leaderState is the state of one term as leader. It is discarded when the term ends (S7).
+// leaderState is the state of one term as Raft leader. It is discarded when the term ends, because
+// another leader may serve before this node leads again (S7).
+//
+// Winning the election is not enough to serve. The leader also needs an open window: a period in
+// which no other node can take over. It gets one by writing the root register in the arbiter, or
+// from the promises of the takeover candidates; see window.go. This file follows the term, keeps the
+// lease table's epoch in step with the register, and passes leadership on if no window opens.
 type leaderState struct {
-	group        leases.ID
-	term         uint64
-	readyAt      clock.Instant // when the table caught up; 0 until then
-	lastTransfer clock.Instant // last attempt to transfer leadership
+	group   leases.ID
+	term    uint64
+	readyAt clock.Instant // when the table applied an entry of this term; 0 until then
 
-	// Window state, reset when the cluster leaves Raft mode.
-	lastWrite  arbiter.Version     // version of this term's last write; 0 if none
-	candidates map[string]struct{} // needed for unanimity, including those being added (S5)
-	opened     clock.Instant       // when the first window opened; 0 if none
+	// The window and what extends it. dropStaleWindow resets these when the group loses authority.
+	opened     clock.Instant       // when the first window opened; 0 if none has
 	until      clock.Instant       // when the window closes
 	source     WindowSource        // what last extended the window
-	suspended  bool                // closed by a handover
+	suspended  bool                // a handover has closed the window
+	lastWrite  arbiter.Version     // version of this term's last confirmed write; 0 if none
+	candidates map[string]struct{} // whose promises are needed (S5); nil while promises do not count
+	poll       *promisePoll        // the latest request for promises, or nil
+	nextWrite  clock.Instant
+	nextPoll   clock.Instant
+	raiseTask  *task
 
-	lastWriteSent       clock.Instant // start of the request that wrote lastWrite
-	unconfirmed         bool          // the latest window write is not known to have succeeded
-	nextWrite, nextPoll clock.Instant
-	closedSince         clock.Instant // 0 while the window is open
-	polls               uint64
-	poll                *promisePoll
+	lastWriteSent clock.Instant // start of the request that wrote lastWrite
+	unconfirmed   bool          // the latest window write is not known to have succeeded
+	polls         uint64        // number of polls so far, which is also the latest one's nonce
 
+	// The search for a successor.
+	closedSince  clock.Instant     // since when the leader has needed a window and had none; otherwise 0
+	lastTransfer clock.Instant     // last attempt to transfer leadership
+	canLead      map[string]uint64 // by node: the poll in which it said that it can lead
+
+	// Failback.
 	verification  *verification // nil until the first one starts
 	importTask    *task
 	nextHeartbeat clock.Instant // next write of the root register during an import
-	raiseTask     *task
-	arbiterSeen   map[string]uint64 // by node: the last poll in which it could write to the arbiter
 }
 
-// task tracks an action that the driver performs for one epoch.
-type task struct {
-	epoch   uint32
-	busy    bool
-	retryAt clock.Instant
-	fatal   error // set if the failure of an import must end the failback
-}
+// caughtUp reports whether the lease table has applied every entry of the earlier terms.
+func (l *leaderState) caughtUp() bool { return l.readyAt != 0 }
 
-// due reports whether the task should start for epoch. t may be nil.
-func (t *task) due(epoch uint32, now clock.Instant) bool {
-	return t == nil || t.epoch != epoch || !t.busy && !now.Before(t.retryAt)
-}
+// hasWritten reports whether a write of the root register for a window has been confirmed.
+func (l *leaderState) hasWritten() bool { return l.lastWrite != 0 }
 
-// finish records that the driver completed the task for epoch. t may be nil.
-func (t *task) finish(epoch uint32, retryAt clock.Instant) {
-	if t != nil && t.epoch == epoch {
-		t.busy = false
-		t.retryAt = retryAt
-	}
-}
+// hasOpened reports whether the leader has had a window, even if that is closed now.
+func (l *leaderState) hasOpened() bool { return l.opened != 0 }
+
+// lacksWindow reports whether the leader should be serving, but its window is closed.
+func (l *leaderState) lacksWindow() bool { return l.closedSince != 0 }
 
 // trackLeadership updates m.leader from the node's Raft state.
 func (m *Machine) trackLeadership(now clock.Instant) {
-	f := m.node
+	node := &m.node
 	if l := m.leader; l != nil {
-		newTerm := m.on(rules.WindowTerm) && l.term != f.Term // a window ends with its term (S7)
-		if !f.Leading || l.group != f.Group || newTerm {
+		newTerm := m.on(rules.WindowTerm) && l.term != node.Term // a window ends with its term (S7)
+		if !node.Leading || l.group != node.Group || newTerm {
 			m.leader = nil
 			m.abortHandover("leadership lost")
 		}
 	}
-	if !f.Leading {
+
+	if !node.Leading {
 		return
 	}
 	if m.leader == nil {
-		m.leader = &leaderState{group: f.Group, arbiterSeen: map[string]uint64{}}
+		m.leader = &leaderState{group: node.Group, canLead: map[string]uint64{}}
 	}
 
 	l := m.leader
-	l.term = f.Term
-	if f.Ready && l.readyAt == 0 {
+	l.term = node.Term
+	if node.Ready && !l.caughtUp() {
 		l.readyAt = now
 	}
 
-	switch {
-	case m.r.root.Mode != Raft || m.r.root.Group != l.group || now.Before(l.until):
+	closed := m.root.authorizes(l.group) && !now.Before(l.until)
+	if !closed {
 		l.closedSince = 0
-	case l.closedSince == 0:
+	} else if !l.lacksWindow() {
 		l.closedSince = now
 	}
 }
 
+// leadsRootGroup reports whether this node leads the Raft group that the root register names.
+func (m *Machine) leadsRootGroup() bool { return m.leader != nil && m.leader.group == m.root.Group }
+
 // ready reports whether this node leads the current group and its table has caught up (S6).
 func (m *Machine) ready() bool {
-	l := m.leader
-	if l == nil || l.group != m.r.root.Group {
+	if !m.leadsRootGroup() {
 		return false
 	}
-	return !m.on(rules.WindowBarrier) || l.readyAt != 0
+
+	return !m.on(rules.WindowBarrier) || m.leader.caughtUp()
 }
 
-// awaitsFirstWrite reports whether this node leads in Raft mode and has no confirmed write in its term.
+// leaderOwner returns the Owner that this node writes as the leader. m.leader must not be nil.
+func (m *Machine) leaderOwner() Owner { return Owner{Node: m.cfg.Name, Term: m.leader.term} }
+
+// awaitsFirstWrite reports whether this node leads in Raft mode and has no confirmed write in its
+// term.
 func (m *Machine) awaitsFirstWrite() bool {
-	return m.leader != nil && m.leader.lastWrite == 0 && m.r.root.Mode == Raft
+	return m.leader != nil && !m.leader.hasWritten() && m.root.Mode == Raft
+}
+
+// wantedEpoch returns the epoch that the leader should move to, and why, if it should. Such a bump
+// is written to the root register first. raise then applies it to the table.
+func (m *Machine) wantedEpoch() (epoch uint32, reason Reason, ok bool) {
+	current := m.root.Epoch
+
+	switch {
+	case m.node.Epoch > current: // a recovered log has a higher epoch
+		return m.node.Epoch, Bump, true
+	case m.node.Raise > current:
+		return m.node.Raise, Raised, true
+	case m.node.Bump && current < tokens.MaxEpoch:
+		return current + 1, Bump, true
+	}
+
+	return 0, "", false
 }
 
 // raise applies an epoch bump that is in the root register but not yet in the table.
 func (m *Machine) raise(now clock.Instant) Action {
-	l := m.leader
-	epoch := m.r.root.Epoch
-	if m.node.Epoch < m.lastImport() {
+	if m.node.Epoch < m.root.lastImport() {
 		return nil // the table is missing an import, which a bump would hide
 	}
-	if m.node.Epoch >= epoch || !l.raiseTask.due(epoch, now) {
+
+	epoch := m.root.Epoch
+	if m.node.Epoch >= epoch || !m.leader.raiseTask.due(epoch, now) {
 		return nil
 	}
-	l.raiseTask = &task{epoch: epoch, busy: true}
+
+	m.leader.raiseTask = &task{epoch: epoch, busy: true}
+
 	return RaiseEpoch{Epoch: epoch}
-}
-
-// lastImport returns the epoch of the latest import in the history, or 0.
-func (m *Machine) lastImport() uint32 {
-	h := m.r.root.History
-	for i := len(h) - 1; i >= 0; i-- {
-		if h[i].Reason == Imported {
-			return h[i].Epoch
-		}
-	}
-	return 0
-}
-
-// bump returns the epoch that the leader should move to, or 0 if no bump is needed.
-func (m *Machine) bump() (epoch uint32, reason Reason) {
-	current := m.r.root.Epoch
-	switch {
-	case m.node.Epoch > current: // a recovered log has a higher epoch
-		return m.node.Epoch, Bump
-	case m.node.Raise > current:
-		return m.node.Raise, Raised
-	case m.node.Bump && current < tokens.MaxEpoch:
-		return current + 1, Bump
-	}
-	return 0, ""
 }
 
 // ReachedEpoch reports whether both the root register and the table have reached epoch.
 func (m *Machine) ReachedEpoch(epoch uint32) bool {
-	return m.r.root.Epoch >= epoch && m.node.Epoch >= epoch
+	return m.root.Epoch >= epoch && m.node.Epoch >= epoch
 }
 
-// transferLeadership gives up leadership after the stall timeout without a window (V2). A
-// leader with an inherited window also makes way for a node that can write, which needs no unanimity.
+// transferLeadership gives up leadership after the stall timeout without a window (V2). A leader
+// that has served only on promises, and cannot write, also makes way for a node that can. That node
+// does not depend on every other member.
 func (m *Machine) transferLeadership(now clock.Instant) Action {
-	l := m.leader
-	timeout := m.durations.StallTimeout
-	if !m.on(rules.TransferLeadership) || l.closedSince == 0 && (l.lastWrite != 0 || m.CanLead(now)) {
+	if !m.on(rules.TransferLeadership) {
 		return nil
 	}
-	if now.Before(max(l.closedSince, l.lastTransfer, l.readyAt).Add(timeout)) {
+
+	l := m.leader
+	canWrite := l.hasWritten() || m.CanLead(now)
+	if !l.lacksWindow() && canWrite {
+		return nil
+	}
+
+	stalledSince := max(l.closedSince, l.lastTransfer, l.readyAt)
+	if now.Before(stalledSince.Add(m.durations.StallTimeout)) {
 		return nil
 	}
 
@@ -168,32 +177,49 @@ func (m *Machine) transferLeadership(now clock.Instant) Action {
 	}
 
 	l.lastTransfer = now
+
 	return TransferLeadership{Targets: targets}
 }
 
-// Successors returns the sorted names of the nodes that have just told this leader that they can lead.
-// See CanLead.
-func (m *Machine) Successors(now clock.Instant) (names []string) {
+// Successors returns the sorted names of the nodes that have just told this leader that they can
+// lead. See CanLead.
+func (m *Machine) Successors(now clock.Instant) []string {
 	l := m.leader
 	if l == nil {
 		return nil
 	}
-
-	// If only writes of the root register fail, the heartbeats of others prove nothing. But writes may hang for
-	// this node alone, so that counts only while promises can open the window.
-	mayOpen := len(m.absent) == 0 && (l.closedSince == 0 || now.Sub(l.closedSince) < m.durations.OutageTimeout)
-	if m.on(rules.TransferWritable) && (m.rejected || l.unconfirmed && mayOpen) && m.CanLead(now) {
-		return nil
+	if m.on(rules.TransferWritable) && m.onlyRootWritesFail(now) {
+		return nil // the others' heartbeats do not show that they would do better (V29)
 	}
 
-	for n, nonce := range l.arbiterSeen {
-		if nonce+1 >= l.polls { // the current poll may have only just started
-			names = append(names, n)
+	var names []string
+	for name, poll := range l.canLead {
+		if poll+1 >= l.polls { // the previous poll counts too, because this one may have only just started
+			names = append(names, name)
 		}
 	}
 
 	slices.Sort(names)
+
 	return names
+}
+
+// onlyRootWritesFail reports whether this leader can write its heartbeat but not the root register.
+func (m *Machine) onlyRootWritesFail(now clock.Instant) bool {
+	if !m.CanLead(now) {
+		return false
+	}
+	if m.rejected {
+		return true
+	}
+
+	// Writes may hang for this node alone, and then a successor would help. So an unconfirmed write
+	// counts only while promises can still be expected to open the window.
+	l := m.leader
+	closedForLong := l.lacksWindow() && now.Sub(l.closedSince) >= m.durations.OutageTimeout
+	promisesMayOpen := len(m.absent) == 0 && !closedForLong
+
+	return l.unconfirmed && promisesMayOpen
 }
 
 // leaderDeadlines returns the times at which a leader has work to do.
@@ -202,33 +228,6 @@ func (m *Machine) leaderDeadlines() []clock.Instant {
 	if l == nil {
 		return nil
 	}
-	return []clock.Instant{m.writeDue(), l.nextPoll, l.nextHeartbeat, l.until}
-}
 
-// Done reports the result of a Verify, Import, RaiseEpoch, Drain, Install or Survey action. A failed
-// Drain or Install ends the handover. The others are retried.
-func (m *Machine) Done(now clock.Instant, a Action, err error) {
-	retryAt := now.Add(m.durations.RetryDelay) // NodeState.Epoch shows success
-	switch a := a.(type) {
-	case Verify:
-		m.verified(now, a, err)
-	case Import:
-		if l := m.leader; l != nil {
-			l.importTask.finish(a.Epoch, retryAt)
-			if t := l.importTask; t != nil && t.epoch == a.Epoch &&
-				(errors.Is(err, arbiter.ErrDamaged) || errors.Is(err, leases.ErrExhausted)) {
-				t.fatal = err
-			}
-		}
-	case RaiseEpoch:
-		if m.leader != nil {
-			m.leader.raiseTask.finish(a.Epoch, retryAt)
-		}
-	case Drain:
-		m.drained(err)
-	case Install:
-		m.installed(a, err)
-	case Survey:
-		m.surveyDone(now, a, err)
-	}
+	return []clock.Instant{m.writeDue(), l.nextPoll, l.nextHeartbeat, l.until}
 }

@@ -1,7 +1,6 @@
 package authority
 
 import (
-	"math"
 	"slices"
 	"strings"
 	"time"
@@ -10,22 +9,49 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// groupAbandoned reports whether the group has been leaderless long enough for this node to replace
-// it. Live nodes take turns in name order, because the first may not reach the arbiter.
-func (m *Machine) groupAbandoned(now clock.Instant) bool {
-	if m.node.HasLeader || m.r.root.Mode != Fallback {
-		m.leaderlessSince = math.MaxInt64
-		return false
+// In fallback mode, the nodes serve leases from the arbiter, and need a Raft leader only to return
+// to Raft mode. A group that has lost most of its voters for good will never elect one. A
+// rebootstrap replaces it: one node forms a new group, and its failback records that group in the
+// root register. The others then join it (section 7).
+//
+// The CAS of that failback decides between competing groups, so the conditions here are not needed
+// for safety. They give the old group time to recover, and keep a new group from excluding members
+// that are only partitioned, as their heartbeats in the arbiter show (H2).
+
+// leaderless reports whether the cluster is in fallback mode and its Raft group has no leader.
+func (m *Machine) leaderless() bool { return m.root.Mode == Fallback && !m.node.HasLeader }
+
+// rebootstrapForced reports whether an operator has overridden the waits; see ForceRebootstrap.
+func (m *Machine) rebootstrapForced() bool { return m.forcedRebootstraps > 0 }
+
+// trackLeaderless starts, restarts or ends the wait for a rebootstrap.
+func (m *Machine) trackLeaderless(now clock.Instant) {
+	if !m.leaderless() {
+		m.leaderlessSince = notLeaderless
+		return
 	}
 
 	// Time in a partition does not count, so that the group can elect a leader when it heals.
 	partitioned := m.on(rules.RebootstrapWaits) && slices.ContainsFunc(m.absent, (*absentPeer).alive)
-	// The short turns of ephemeral members would all be over when an obstacle ends.
-	blocked := m.r.root.Ephemeral && m.rebootstrapObstacle() != ""
-	if partitioned || blocked || m.leaderlessSince > now {
+
+	// Ephemeral members take short turns, which would otherwise all be over when an obstacle ends.
+	blocked := m.root.Ephemeral && m.rebootstrapObstacle() != ""
+
+	if partitioned || blocked {
 		m.leaderlessSince = now
+		return
 	}
-	if m.forcedRebootstraps > 0 {
+
+	m.leaderlessSince = min(m.leaderlessSince, now) // this replaces notLeaderless
+}
+
+// groupAbandoned reports whether the group has been leaderless long enough for this node to replace
+// it. Live nodes take turns in name order, because the first may not reach the arbiter.
+func (m *Machine) groupAbandoned(now clock.Instant) bool {
+	if !m.leaderless() {
+		return false
+	}
+	if m.rebootstrapForced() {
 		return true
 	}
 
@@ -35,7 +61,7 @@ func (m *Machine) groupAbandoned(now clock.Instant) bool {
 	}
 
 	turn := m.cfg.RebootstrapAfter
-	if m.r.root.Ephemeral { // no dead voter will return with its log
+	if m.root.Ephemeral { // no dead voter will return with its log
 		turn = min(turn, m.durations.ElectionWait)
 	}
 
@@ -50,6 +76,7 @@ func (m *Machine) rank() int {
 			rank++
 		}
 	}
+
 	return rank
 }
 
@@ -58,68 +85,88 @@ func (m *Machine) rebootstrap() Action {
 	if m.rebootstrapObstacle() != "" {
 		return nil
 	}
+
 	return m.formGroup(m.cfg.Nonce())
 }
 
-// rebootstrapObstacle returns why this node may not form a group, timing aside, or "".
+// rebootstrapObstacle tells an operator why this node may not form a group, timing aside. It returns
+// "" if the node may.
 func (m *Machine) rebootstrapObstacle() string {
-	root := &m.r.root
+	root := &m.root
 	switch {
 	case root.Pinned:
 		return "the cluster is pinned in fallback mode"
 	case !root.GraceDone:
 		return "the grace period has not ended"
-	case m.forcedRebootstraps > 0:
+	case m.rebootstrapForced():
 		return ""
 	}
 
-	names := m.absent.names(func(p *absentPeer) bool { return !p.dead() })
-	if m.on(rules.RebootstrapWaits) && len(names) > 0 { // every unreachable member must be dead (H2, V13)
+	// Every unreachable member must be dead (H2, V13).
+	notDead := m.absent.names(func(p *absentPeer) bool { return !p.dead() })
+	if m.on(rules.RebootstrapWaits) && len(notDead) > 0 {
 		if alive := m.Partitioned(); len(alive) > 0 {
 			return "a new Raft group would exclude running members: " + strings.Join(alive, ", ")
 		}
-		return "checking the heartbeats of unreachable members: " + strings.Join(names, ", ")
+
+		return "checking the heartbeats of unreachable members: " + strings.Join(notDead, ", ")
 	}
-	if !root.Ephemeral && len(m.node.Alive) < 2 && !slices.Equal(root.Candidates, []string{m.cfg.Name}) {
+
+	// A fixed member needs a second node, unless it was the only takeover candidate anyway.
+	alone := len(m.node.Alive) < 2
+	onlyCandidate := slices.Equal(root.Candidates, []string{m.cfg.Name})
+	if alone && !onlyCandidate && !root.Ephemeral {
 		return "no other member is reachable"
 	}
+
 	return ""
 }
 
 // RebootstrapWait returns why this node has not replaced the Raft group yet. It returns "" unless
 // the cluster is in fallback mode without a leader.
 func (m *Machine) RebootstrapWait() string {
-	if m.node.HasLeader || m.r.root.Mode != Fallback {
+	if !m.leaderless() {
 		return ""
 	}
 	if reason := m.rebootstrapObstacle(); reason != "" {
 		return reason
 	}
+
 	return "the old Raft group may still elect a leader (--rebootstrap-after)"
 }
 
 // BlockingRebootstrap returns the partitioned members that keep the cluster in fallback mode.
 func (m *Machine) BlockingRebootstrap() []string {
-	if m.node.HasLeader || m.r.root.Mode != Fallback || m.forcedRebootstraps > 0 {
+	if !m.leaderless() || m.rebootstrapForced() {
 		return nil
 	}
+
 	return m.Partitioned()
 }
 
 // mayReplaceGroup reports whether this node may record its new group in the root register. Reads
 // that started after the group was formed must show that all absent members are dead (H2).
 func (m *Machine) mayReplaceGroup() bool {
-	if !m.on(rules.RebootstrapRecheck) || m.forcedRebootstraps > 0 {
+	if !m.on(rules.RebootstrapRecheck) || m.rebootstrapForced() {
 		return true
 	}
-	return !slices.ContainsFunc(m.absent, func(p *absentPeer) bool {
-		return !p.unlisted && (!p.dead() || p.readAt < m.formedAt)
-	})
+
+	for _, peer := range m.absent {
+		if peer.unlisted {
+			continue // it has no heartbeat to read
+		}
+		if !peer.dead() || peer.readAt.Before(m.formedAt) {
+			return false
+		}
+	}
+
+	return true
 }
 
 // ForceRebootstrap lets this node replace a leaderless group at once, even if that excludes live
 // members. The caller must call cancel exactly once, under the same lock as the Machine's methods.
 func (m *Machine) ForceRebootstrap() (cancel func()) {
 	m.forcedRebootstraps++
+
 	return func() { m.forcedRebootstraps-- }
 }

@@ -6,18 +6,40 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// RecoveryEpochs is how far a recovery raises the last known epoch (N6, section 7a).
+// A recovery is an operator's repair after the cluster has lost state that it cannot do without,
+// such as the root register in the arbiter, which says who may grant leases (section 7a).
+
+// RecoveryEpochs is how far a recovery raises the last known epoch (N6, section 7a). The epoch is the
+// upper part of every fencing token. The surviving copy may have missed some later epochs, so a
+// recovery skips many to keep tokens increasing.
 const RecoveryEpochs = 1 << 10
 
-// Recovered returns the root register that replaces a lost one. It gives authority to a new group
-// that never has a leader, so nothing is served until a candidate takes over (S87).
+// Recovered returns the root register that replaces a lost one, of which r is the last known copy.
+//
+// It gives authority to group, a new Raft group that never has a leader. Nothing is served until a
+// candidate takes over, as it would from any leader that has stopped (S87). No voters are recorded,
+// so no Raft log can shorten the grace period that follows, in which holders reclaim their leases.
 func (r *Root) Recovered(group leases.ID, now time.Time) Root {
+	epoch := r.Epoch + RecoveryEpochs
 	next := Root{
-		Cluster: r.Cluster, Params: r.Params, ProofKey: r.ProofKey, Mode: Raft, Group: group,
-		Owner: Owner{Node: "operator"}, Ephemeral: r.Ephemeral,
-		Epoch: r.Epoch + RecoveryEpochs, RaftEpoch: r.Epoch + RecoveryEpochs,
-		Candidates: r.Candidates, Members: r.Members, Removed: r.Removed, CeilingMs: r.CeilingMs, Level: r.Level,
+		Epoch:     epoch,
+		RaftEpoch: epoch,
+		Mode:      Raft,
+		Group:     group,
+		Owner:     Owner{Node: "operator"},
+
+		// The cluster keeps its identity, settings and members.
+		Cluster:    r.Cluster,
+		ProofKey:   r.ProofKey,
+		Params:     r.Params,
+		Ephemeral:  r.Ephemeral,
+		Level:      r.Level,
+		CeilingMs:  r.CeilingMs,
+		Candidates: r.Candidates,
+		Members:    r.Members,
+		Removed:    r.Removed,
 	}
 	next.recordTransition(next.Owner.Node, Recovery, now)
+
 	return next
 }

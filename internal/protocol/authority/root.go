@@ -1,6 +1,3 @@
-// Package authority decides who may grant and renew leases: the Raft leader while its window is
-// open, or every node in fallback mode. It implements sections 3 to 8 of docs/design/protocol.md as
-// a deterministic state machine. The caller supplies time, randomness and I/O.
 package authority
 
 import (
@@ -12,12 +9,15 @@ import (
 	"slices"
 	"time"
 
-	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
+
+// The root register is the one value in the arbiter, an external store with compare-and-swap, that
+// says who may grant leases. Every node polls it, and every change of authority is a write of it.
+// This file defines its contents and their encoding. The package comment explains the terms.
 
 // Mode determines which nodes may serve leases.
 type Mode string
@@ -32,22 +32,32 @@ const (
 // Root is the content of a cluster's root register, stored as JSON. The protocol's seq is the
 // register's version. A root register that no cluster has claimed has only Cluster and Params.
 type Root struct {
-	Format     int          `json:"format"`
-	Cluster    leases.ID    `json:"cluster"`
-	Params     Params       `json:"params"`
-	Epoch      uint32       `json:"epoch"`
-	RaftEpoch  uint32       `json:"raft_epoch"` // last epoch in Raft mode
-	Mode       Mode         `json:"mode"`
-	Group      leases.ID    `json:"group"` // the only Raft group that may serve
-	Owner      Owner        `json:"owner"`
-	Candidates []string     `json:"takeover_candidates"` // node names
-	Voters     []string     `json:"voters,omitempty"`    // server IDs; empty disables surveys
-	CeilingMs  int64        `json:"ttl_ceiling_ms"`
-	GraceDone  bool         `json:"grace_done"`
-	Pinned     bool         `json:"pinned,omitempty"` // failback is disabled
-	Members    []Member     `json:"members"`          // for peer discovery
-	History    []Transition `json:"history"`          // recent transitions, oldest first
+	Format  int       `json:"format"` // set by Encode
+	Cluster leases.ID `json:"cluster"`
+	Params  Params    `json:"params"`
 
+	// Epoch is the upper part of every fencing token. It rises whenever authority moves.
+	Epoch     uint32    `json:"epoch"`
+	RaftEpoch uint32    `json:"raft_epoch"` // last epoch in Raft mode
+	Mode      Mode      `json:"mode"`
+	Group     leases.ID `json:"group"` // the only Raft group that may serve
+	Owner     Owner     `json:"owner"`
+
+	// Candidates are the names of the nodes that may take over from the leader (W6).
+	Candidates []string `json:"takeover_candidates"`
+
+	// Voters are the server IDs of the Raft voters, whose logs a survey reads after a takeover to find
+	// the valid leases. An empty list disables surveys (A4).
+	Voters []string `json:"voters,omitempty"`
+
+	// CeilingMs is the longest TTL that any lease may have (W5). After a takeover, nothing new is
+	// granted for a grace period of that length, or until a survey succeeds. GraceDone marks its end.
+	CeilingMs int64 `json:"ttl_ceiling_ms"`
+	GraceDone bool  `json:"grace_done"`
+
+	Pinned   bool          `json:"pinned,omitempty"` // an operator keeps the cluster in fallback mode
+	Members  []Member      `json:"members"`          // for peer discovery
+	History  []Transition  `json:"history"`          // recent transitions, oldest first
 	Failback FailbackState `json:"failback,omitzero"`
 
 	// Ephemeral is set by the bootstrap, and never changes (section 7b).
@@ -64,7 +74,7 @@ type Root struct {
 	// RecoveredAtMs is the time of that recovery by the operator's clock, in Unix milliseconds.
 	RecoveredAtMs int64 `json:"recovered_at_ms,omitempty"`
 
-	// ProofKey is secret, so only Encode writes it.
+	// ProofKey signs the proofs that come with grants. It is secret, so only Encode writes it.
 	ProofKey proof.Key `json:"-"`
 }
 
@@ -107,9 +117,11 @@ func NewParams(lease, minGrace time.Duration, shards leases.Shards) Params {
 	return Params{
 		LeaseMs:       cmp.Or(lease, DefaultLease).Milliseconds(),
 		MinGraceMs:    cmp.Or(minGrace, DefaultCeiling).Milliseconds(),
-		MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
+		MaxClockDrift: leases.MaxClockDrift,
+		Hash:          leases.ShardHash,
 		Shards: leases.Shards{
-			Count: cmp.Or(shards.Count, leases.DefaultShards), Bytes: cmp.Or(shards.Bytes, leases.DefaultShardBytes),
+			Count: cmp.Or(shards.Count, leases.DefaultShards),
+			Bytes: cmp.Or(shards.Bytes, leases.DefaultShardBytes),
 		},
 	}
 }
@@ -120,15 +132,17 @@ func (p Params) Lease() time.Duration { return time.Duration(p.LeaseMs) * time.M
 // MinGrace returns the minimum grace period, which is the lower limit of the TTL ceiling.
 func (p Params) MinGrace() time.Duration { return time.Duration(p.MinGraceMs) * time.Millisecond }
 
-// MaxAwaitedTTL returns the longest TTL of the leases that a failback waits for (V35). It is limited because all
-// leases depend on the arbiter meanwhile.
+// MaxAwaitedTTL returns the longest TTL of the leases that a failback waits for (V35). It is
+// limited because all leases depend on the arbiter meanwhile.
 func (p Params) MaxAwaitedTTL() time.Duration { return p.MinGrace() }
 
 // Owner is the leader that last wrote the root register, or the node that took over.
 type Owner struct {
 	Node string `json:"node"`
-	Term uint64 `json:"term,omitempty"`
+	Term uint64 `json:"term,omitempty"` // 0 unless Node wrote as a Raft leader
 }
+
+func (o Owner) wroteAsLeader() bool { return o.Term != 0 }
 
 // Member is a node's identity and location.
 type Member struct {
@@ -169,25 +183,39 @@ const (
 // Claimed reports whether a cluster has bootstrapped in the arbiter or adopted it.
 func (r *Root) Claimed() bool { return r.Mode != "" || r.Epoch > 0 }
 
+// authorizes reports whether the leader of group may serve.
+func (r *Root) authorizes(group leases.ID) bool { return r.Mode == Raft && r.Group == group }
+
+// inGrace reports whether the cluster is in the grace period at the start of fallback mode.
+func (r *Root) inGrace() bool { return r.Mode == Fallback && !r.GraceDone }
+
 // Ceiling returns the TTL ceiling.
 func (r *Root) Ceiling() time.Duration { return time.Duration(r.CeilingMs) * time.Millisecond }
 
 // Grace returns the length of the grace period after a takeover.
 func (r *Root) Grace() time.Duration { return leases.AddDrift(r.Ceiling()) }
 
+// rootFormat is the version of the encoding that this release reads and writes.
+const rootFormat = 1
+
+// Limits of the lists in a Root. The leader writes all of them with every renewal.
 const (
-	rootFormat = 1
 	maxHistory = 32
 	maxMembers = 64
-	maxRemoved = 16 // the leader writes them with every renewal
+	maxRemoved = 16
 )
 
 // recordTransition appends the current epoch and mode to the history.
 func (r *Root) recordTransition(node string, reason Reason, at time.Time) {
-	h := append(slices.Clone(r.History),
-		Transition{Epoch: r.Epoch, Mode: r.Mode, Node: node, Reason: reason, At: at.UTC().Truncate(time.Millisecond)})
-	r.History = h[max(len(h)-maxHistory, 0):]
+	at = at.UTC().Truncate(time.Millisecond)
+	transition := Transition{Epoch: r.Epoch, Mode: r.Mode, Node: node, Reason: reason, At: at}
+
+	history := append(slices.Clone(r.History), transition)
+	r.History = keepLast(history, maxHistory)
 }
+
+// keepLast returns the last n elements of s, or all if it has fewer.
+func keepLast[T any](s []T, n int) []T { return s[max(len(s)-n, 0):] }
 
 // Member returns the member with the given name, or false if there is none.
 func (r *Root) Member(name string) (Member, bool) {
@@ -215,7 +243,7 @@ func (r *Root) remove(ids []string) {
 	}
 
 	r.Members = slices.DeleteFunc(r.Members, func(m Member) bool { return slices.Contains(r.Removed, m.ServerID) })
-	r.Removed = r.Removed[max(len(r.Removed)-maxRemoved, 0):]
+	r.Removed = keepLast(r.Removed, maxRemoved)
 }
 
 // nodes returns the names of the candidates and members. A name may appear twice.
@@ -224,6 +252,7 @@ func (r *Root) nodes() []string {
 	for _, m := range r.Members {
 		names = append(names, m.Name)
 	}
+
 	return names
 }
 
@@ -232,10 +261,25 @@ func (r *Root) followsTakeover() bool {
 	return len(r.History) > 0 && r.History[len(r.History)-1].Reason == Takeover
 }
 
+// lastImport returns the epoch of the latest import in the history, or 0.
+func (r *Root) lastImport() uint32 {
+	for _, transition := range slices.Backward(r.History) {
+		if transition.Reason == Imported {
+			return transition.Epoch
+		}
+	}
+
+	return 0
+}
+
 // clone returns a deep copy.
 func (r Root) clone() Root {
-	r.Voters, r.Removed = slices.Clone(r.Voters), slices.Clone(r.Removed)
-	r.Candidates, r.Members, r.History = slices.Clone(r.Candidates), slices.Clone(r.Members), slices.Clone(r.History)
+	r.Candidates = slices.Clone(r.Candidates)
+	r.Voters = slices.Clone(r.Voters)
+	r.Members = slices.Clone(r.Members)
+	r.History = slices.Clone(r.History)
+	r.Removed = slices.Clone(r.Removed)
+
 	return r
 }
 
@@ -251,10 +295,12 @@ const foreignRootHint = "check --arbiter and --arbiter-id"
 // Encode returns the JSON to store in the root register.
 func (r Root) Encode() []byte {
 	r.Format = rootFormat
+
 	b, err := json.Marshal(storedRoot{&r, &r.ProofKey})
 	if err != nil { // every field is encodable
 		panic("authority: " + err.Error())
 	}
+
 	return b
 }
 
@@ -263,31 +309,36 @@ func (r Root) Encode() []byte {
 //
 // It ignores unknown fields, so a later release may add advice that this one drops when it writes.
 // Any other field needs a new feature level.
-func DecodeRoot(b []byte) (Root, error) {
+func DecodeRoot(data []byte) (Root, error) {
 	var r Root
-	err := json.Unmarshal(b, &storedRoot{&r, &r.ProofKey})
-	if err == nil {
-		err = r.validate()
+	if err := json.Unmarshal(data, &storedRoot{&r, &r.ProofKey}); err != nil {
+		return Root{}, decodeError(data, err)
 	}
-	if err == nil {
-		return r, nil
+	if err := r.validate(); err != nil {
+		return Root{}, decodeError(data, err)
 	}
 
+	return r, nil
+}
+
+// decodeError explains to an operator why data is not a valid root register.
+func decodeError(data []byte, cause error) error {
+	// A later format may differ in everything but this field.
 	var head struct {
 		Format int `json:"format"`
 	}
-
-	switch {
-	case json.Unmarshal(b, &head) != nil:
-		return Root{}, errs.Errorf(ErrForeign, "%v: cannot parse %.80q; %s",
-			ErrForeign, maskSecrets(b), foreignRootHint)
-	case head.Format > rootFormat:
-		return Root{}, errs.Advise(&leases.UnreadableError{
-			Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat,
-		}, "upgrade coordd, or "+foreignRootHint)
+	if err := json.Unmarshal(data, &head); err != nil {
+		return errs.Errorf(ErrForeign, "%v: cannot parse %.80q; %s", ErrForeign, maskSecrets(data), foreignRootHint)
 	}
-	return Root{}, errs.Advise(fmt.Errorf("%w: cannot parse %.80q: %w", ErrForeign, maskSecrets(b), err),
-		foreignRootHint)
+
+	if head.Format > rootFormat {
+		err := &leases.UnreadableError{Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat}
+		return errs.Advise(err, "upgrade coordd, or "+foreignRootHint)
+	}
+
+	err := fmt.Errorf("%w: cannot parse %.80q: %w", ErrForeign, maskSecrets(data), cause)
+
+	return errs.Advise(err, foreignRootHint)
 }
 
 var longHex = regexp.MustCompile(`[[:xdigit:]]{8,}`)
@@ -295,46 +346,69 @@ var longHex = regexp.MustCompile(`[[:xdigit:]]{8,}`)
 // maskSecrets hides anything that may be part of the proof key, wherever damage has moved it.
 func maskSecrets(b []byte) []byte { return longHex.ReplaceAll(b, []byte("...")) }
 
-// validate is a flat switch with one case for each field.
-//
-//gocyclo:ignore
+// validate returns a *leases.InvalidError for the first field that is out of range, or nil.
 func (r *Root) validate() error {
-	invalid := func(field string, value any, want string) error {
-		return &leases.InvalidError{Field: field, Value: fmt.Sprint(value), Want: want}
-	}
+	missingGroup := r.Claimed() && r.Group.IsZero()
 
-	p := r.Params
 	switch {
 	case r.Format != rootFormat:
-		return invalid("format", r.Format, fmt.Sprint(rootFormat))
-	case r.Cluster.IsZero() || r.Claimed() && r.Group.IsZero():
-		return invalid("cluster or group", "none", "a nonzero 16-byte ID")
+		return invalidField("format", r.Format, fmt.Sprint(rootFormat))
+	case r.Cluster.IsZero() || missingGroup:
+		return invalidField("cluster or group", "none", "a nonzero 16-byte ID")
 	case r.Claimed() && r.ProofKey.IsZero():
-		return invalid("proof_key", "none", "64 hexadecimal digits")
-	case p.Lease() < MinLease || p.Lease() > MaxLease:
-		return invalid("lease_ms", p.LeaseMs, fmt.Sprintf("%d to %d", MinLease.Milliseconds(), MaxLease.Milliseconds()))
-	case p.MaxClockDrift != leases.MaxClockDrift:
-		return invalid("max_clock_drift", p.MaxClockDrift, fmt.Sprintf("exactly %v", leases.MaxClockDrift))
-	case p.Hash != leases.ShardHash:
-		return invalid("hash", p.Hash, leases.ShardHash)
-	case p.Shards.Count < 1 || p.Shards.Count > leases.MaxShards:
-		return invalid("shards", p.Shards.Count, fmt.Sprintf("1 to %d", leases.MaxShards))
-	case p.Shards.Bytes < leases.MinShardBytes || p.Shards.Bytes > leases.MaxShardBytes:
-		return invalid("shard bytes", p.Shards.Bytes,
-			fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes))
-	case !r.Claimed():
-	case r.Ceiling() < leases.MinTTL || r.Ceiling() > leases.MaxTTL || p.MinGrace() < leases.MinTTL ||
-		p.MinGrace() > leases.MaxTTL:
-		return invalid("TTL ceiling", r.Ceiling(), fmt.Sprintf("%v to %v", leases.MinTTL, leases.MaxTTL))
+		return invalidField("proof_key", "none", "64 hexadecimal digits")
+	}
+
+	if err := r.Params.validate(); err != nil {
+		return err
+	}
+	if !r.Claimed() {
+		return nil
+	}
+
+	return r.validateClaimed()
+}
+
+// validateClaimed checks the fields that an unclaimed register does not need.
+func (r *Root) validateClaimed() error {
+	validTTL := func(d time.Duration) bool { return leases.MinTTL <= d && d <= leases.MaxTTL }
+
+	switch {
+	case !validTTL(r.Ceiling()) || !validTTL(r.Params.MinGrace()):
+		return invalidField("TTL ceiling", r.Ceiling(), fmt.Sprintf("%v to %v", leases.MinTTL, leases.MaxTTL))
 	case r.Epoch == 0 || r.Epoch > tokens.MaxEpoch || r.RaftEpoch > r.Epoch:
-		return invalid("epoch", r.Epoch, fmt.Sprintf("1 to %d, and at least the raft epoch", tokens.MaxEpoch))
+		return invalidField("epoch", r.Epoch, fmt.Sprintf("1 to %d, and at least the raft epoch", tokens.MaxEpoch))
 	case r.Mode != Raft && r.Mode != Fallback && r.Mode != Importing:
-		return invalid("mode", r.Mode, "raft, fallback or importing")
+		return invalidField("mode", r.Mode, "raft, fallback or importing")
 	case len(r.Members) > maxMembers || len(r.Voters) > maxMembers || len(r.History) > maxHistory:
 		// The candidates can be more, because they include members that are leaving.
-		return invalid("members", len(r.Members), fmt.Sprintf("at most %d", maxMembers))
+		return invalidField("members", len(r.Members), fmt.Sprintf("at most %d", maxMembers))
 	}
+
 	return nil
+}
+
+func (p Params) validate() error {
+	switch {
+	case p.Lease() < MinLease || p.Lease() > MaxLease:
+		want := fmt.Sprintf("%d to %d", MinLease.Milliseconds(), MaxLease.Milliseconds())
+		return invalidField("lease_ms", p.LeaseMs, want)
+	case p.MaxClockDrift != leases.MaxClockDrift:
+		return invalidField("max_clock_drift", p.MaxClockDrift, fmt.Sprintf("exactly %v", leases.MaxClockDrift))
+	case p.Hash != leases.ShardHash:
+		return invalidField("hash", p.Hash, leases.ShardHash)
+	case p.Shards.Count < 1 || p.Shards.Count > leases.MaxShards:
+		return invalidField("shards", p.Shards.Count, fmt.Sprintf("1 to %d", leases.MaxShards))
+	case p.Shards.Bytes < leases.MinShardBytes || p.Shards.Bytes > leases.MaxShardBytes:
+		want := fmt.Sprintf("%d to %d", leases.MinShardBytes, leases.MaxShardBytes)
+		return invalidField("shard bytes", p.Shards.Bytes, want)
+	}
+
+	return nil
+}
+
+func invalidField(field string, value any, want string) error {
+	return &leases.InvalidError{Field: field, Value: fmt.Sprint(value), Want: want}
 }
 
 // Keys in the arbiter.
@@ -346,12 +420,6 @@ const (
 // ShardKey returns the key of a shard.
 func ShardKey(shard uint32) string { return fmt.Sprintf("%s%04d", ShardPrefix, shard) }
 
-// TurnsKey returns the key of the register that orders the waiters for a shard's names in fallback mode.
+// TurnsKey returns the key of the register that orders the waiters for a shard's names in
+// fallback mode.
 func TurnsKey(shard uint32) string { return fmt.Sprintf("turns/%04d", shard) }
-
-// register is a cached copy of the root register.
-type register struct {
-	version arbiter.Version
-	root    Root
-	data    []byte // encoded root
-}
