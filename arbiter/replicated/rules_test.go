@@ -144,7 +144,7 @@ func changeAfterUnfinishedChange(l *lab) bool {
 func writeDuringRewrite(l *lab) bool {
 	l.must(l.init(d))
 	l.must(l.put(l.client(d), "k", "old"))
-	g := register{Store: l.client(d), key: "k"}
+	g := proposer{Store: l.client(d), key: "k"}
 	l.expect(g.Store, "k", "old")
 	set, p, err := g.prepare(l.Context(), 1)
 	l.must(err)
