@@ -294,7 +294,7 @@ func TestAcquireWaitsForCapacity(t *testing.T) {
 		_, err := a.Acquire(ctx, "x")
 		mustBe(t, "Acquire with a deadline", err, leases.ErrExhausted, context.DeadlineExceeded)
 		explained := 0
-		l, err := a.Acquire(t.Context(), "x", OnLimit(func(error) { explained++ }))
+		l, err := a.Acquire(t.Context(), "x", onLimit(func(error) { explained++ }))
 		if err != nil || explained != 1 {
 			t.Fatalf("got %v after %d explanations, want the lease after one", err, explained)
 		}

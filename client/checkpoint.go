@@ -66,12 +66,8 @@ func WithConfirmation(c peers.Confirmation) CheckpointOption {
 // separate one. It also accepts a read that would fail with checkpoints.ErrStateLost.
 //
 // If a missed write with the same token could outrank it, the next write first waits for a read that
-// rules this out. It does not wait with peers.Local or WithSoleWriter.
+// rules this out. It does not wait with peers.Local.
 func WithAnyRead() CheckpointOption { return func(o *checkpointOptions) { o.allowIncomplete = true } }
-
-// WithSoleWriter declares that no other Checkpoint or process writes this key with the same token, as
-// after a new grant. Writes then never wait for a read; see WithAnyRead.
-func WithSoleWriter() CheckpointOption { return func(o *checkpointOptions) { o.soleWriter = true } }
 
 // Checkpoint opens and reads the checkpoint of a held lease. The read is complete: it reflects
 // every confirmed write. See Checkpoint.Read for errors.

@@ -243,7 +243,7 @@ func TestPutAfterIncompleteReadOutranksEarlierPuts(t *testing.T) {
 
 		s.missing = []string{"n2"}
 		put(t, checkpoint(t, a, l, WithAnyRead(), WithConfirmation(peers.Local)), "5")
-		put(t, checkpoint(t, a, l, WithAnyRead(), WithSoleWriter(), WithKey("other")), "1")
+		put(t, checkpoint(t, a, l, WithAnyRead(), withSoleWriter(), WithKey("other")), "1")
 	})
 }
 

@@ -160,20 +160,6 @@ func (c *Client) Info(ctx context.Context) (leases.Info, error) {
 	return s.Info(), nil
 }
 
-// ConnectionErr returns why the client is not connected to the node that serves a lease name, or nil
-// if it is. It does not block. Use it to explain a long wait.
-func (c *Client) ConnectionErr(name string) error {
-	c.mu.Lock()
-	k := cmp.Or(c.domains[leases.DomainOf(name)], c.sessions)
-	c.mu.Unlock()
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if k.session != nil {
-		return k.session.Err()
-	}
-	return k.err
-}
-
 // mergeCancel returns a child of ctx that is also canceled when other is, with the same cause.
 func mergeCancel(ctx, other context.Context) (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(ctx)

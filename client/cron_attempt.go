@@ -75,13 +75,13 @@ func (w *cronWorker) start(
 	defer cancelTimeout()
 
 	run, started, err = a.Start(call, func(ctx context.Context, o runs.StartOptions) (runs.Run, bool, error) {
-		return w.client.StartRun(ctx, l, a.Key, o)
+		return w.client.hidden().StartRun(ctx, l, a.Key, o)
 	})
 	if started {
 		err = cmp.Or(l.Err(), context.Cause(ctx))
 	}
 	if err != nil {
-		w.client.AbandonRun(ctx, l, a.Key, err)
+		w.client.hidden().AbandonRun(ctx, l, a.Key, err)
 		return run, false, err
 	}
 	return run, started, nil
@@ -137,7 +137,7 @@ func (w *cronWorker) record(l *Lease, r scheduler.Result, result runs.Result) sc
 	ctx, cancel := outlast(w.abort, finishTimeout)
 	defer cancel()
 
-	finished, err := w.client.FinishRun(ctx, l, r.Run, result)
+	finished, err := w.client.hidden().FinishRun(ctx, l, r.Run, result)
 	if err != nil {
 		r.Outcome = scheduler.Interrupted
 		r.Err = errors.Join(r.Err, err)

@@ -173,9 +173,9 @@ func (l *Lease) end(cause error) {
 // Done is shorthand for Context().Done().
 func (l *Lease) Done() <-chan struct{} { return l.Context().Done() }
 
-// RenewErr returns why the last renewal failed, or nil if it succeeded. The client keeps retrying, and
+// renewErr returns why the last renewal failed, or nil if it succeeded. The client keeps retrying, and
 // the lease is valid until Err says otherwise.
-func (l *Lease) RenewErr() error {
+func (l *Lease) renewErr() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.holder.RenewErr()

@@ -25,7 +25,7 @@ func (c *Client) RunScheduled(
 		c.log.Warn("check the job's schedule", "lease", name, "err", warning)
 	}
 
-	key, job, err := c.DueKey(ctx, name, s, started)
+	key, job, err := c.hidden().DueKey(ctx, name, s, started)
 	if err != nil {
 		return run, false, err
 	}
@@ -40,44 +40,4 @@ func (c *Client) RunScheduled(
 		err = nil
 	}
 	return run, ran, err
-}
-
-// DueKey is the first step of RunScheduled. It records the schedule, and returns the key that was due at
-// started, or "" (see runs.Job.Key). If this host's clock is ahead, it waits here, because waiting under the lease
-// would block the other schedulers. It retries transient failures until ctx ends.
-func (c *Client) DueKey(
-	ctx context.Context, name string, s *runs.Schedule, started time.Time,
-) (key string, _ runs.Job, _ error) {
-	req := runs.ScheduleRequest{Lease: name, Schedule: s}
-	job, err := c.setSchedule(ctx, req, started, func(job runs.Job) (err error) {
-		key, err = job.Key(s, started, started.Add(time.Since(started))) // the clock may have been set since
-		return err
-	})
-	return key, job, err
-}
-
-// SetSchedule records a job's schedule for a scheduler that has waited for each of its times since started, and
-// returns the job. Such a scheduler must also call runs.Backend.Heartbeat. SetSchedule retries
-// transient failures until ctx ends.
-func (c *Client) SetSchedule(ctx context.Context, name string, s *runs.Schedule, started time.Time) (runs.Job, error) {
-	req := runs.ScheduleRequest{Lease: name, Schedule: s, Continuous: true}
-	return c.setSchedule(ctx, req, started, func(runs.Job) error { return nil })
-}
-
-func (c *Client) setSchedule(
-	ctx context.Context, req runs.ScheduleRequest, started time.Time, check func(runs.Job) error,
-) (runs.Job, error) {
-	b, err := c.Runs()
-	if err != nil {
-		return runs.Job{}, err
-	}
-	return withSlowRetry(ctx, c, "record the schedule", func(ctx context.Context) (runs.Job, error) {
-		req.Waited = time.Since(started)
-		req.Site = c.owner.Site
-		job, err := b.SetSchedule(ctx, req)
-		if err == nil {
-			err = check(job)
-		}
-		return job, err
-	})
 }

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/arbiter/setup"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node"
@@ -22,7 +23,7 @@ func TestDeniedJobIsReportedAgainstItsClient(t *testing.T) {
 	billing := s.dial(s.cert("billing"), s.nodes[0])
 	tenant := must(s.dial(s.cert("tenant"), s.nodes[0]).Runs())
 	ops := must(s.dial(s.cert("ops"), s.nodes[0]).Runs())
-	must(billing.SetSchedule(ctx, "billing", must(runs.ParseSchedule("@yearly")), time.Now()))
+	must(clienthook.Of(billing).SetSchedule(ctx, "billing", must(runs.ParseSchedule("@yearly")), time.Now()))
 
 	beat := runs.Heartbeat{ID: leases.NewID(), Leases: []string{"billing"}}
 	var list runs.JobList

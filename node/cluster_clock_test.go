@@ -11,6 +11,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/nodehook"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node"
@@ -70,7 +71,7 @@ func TestJobsFollowMostMembersClocks(t *testing.T) {
 	for _, offsets := range [][]time.Duration{{year, 0, 0, 0}, {-year, 0, 0, 0}, {-year, -year, 0, 0}, {year, year, 0, 0}} {
 		s.set(offsets...)
 		s.awaitOffsets(offsets...)
-		job := must(c.SetSchedule(timeout(t), "a", daily, time.Now()))
+		job := must(clienthook.Of(c).SetSchedule(timeout(t), "a", daily, time.Now()))
 		run, _, err := c.RunOnce(timeout(t), "b", offsets[0].String()+offsets[1].String(),
 			func(context.Context, runs.Run) error { return nil })
 		if err != nil || max(time.Since(job.Now).Abs(), time.Since(run.StartedAt).Abs()) > time.Minute {

@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/pki"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -59,7 +60,7 @@ func TestRunOutlastsAWrongPolicy(t *testing.T) {
 	records := must(c.Runs())
 	must(records.Jobs(ctx, "")) // later calls start at the follower
 	s.reload(follower, "", allowOnly("cert:other", "a"))
-	run, _, err := c.StartRun(ctx, l, "key", runs.StartOptions{})
+	run, _, err := clienthook.Of(c).StartRun(ctx, l, "key", runs.StartOptions{})
 	if err != nil {
 		t.Fatalf("with one wrong policy: %v", err)
 	}
@@ -72,16 +73,16 @@ func TestRunOutlastsAWrongPolicy(t *testing.T) {
 	for _, n := range s.nodes {
 		s.reload(n, "", allowOnly("cert:job", "b"))
 	}
-	if _, _, err := c.StartRun(ctx, l, "other", runs.StartOptions{}); !errors.Is(err, leases.ErrDenied) {
+	if _, _, err := clienthook.Of(c).StartRun(ctx, l, "other", runs.StartOptions{}); !errors.Is(err, leases.ErrDenied) {
 		t.Errorf("with three wrong policies: got %v, want a denial", err)
 	}
 	short, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
 	defer cancel()
-	if _, err := c.FinishRun(short, l, run, runs.Result{}); !errors.Is(err, context.DeadlineExceeded) {
+	if _, err := clienthook.Of(c).FinishRun(short, l, run, runs.Result{}); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("got %v, want retries until the deadline", err)
 	}
 	s.reload(follower, "", allowCerts)
-	must(c.FinishRun(ctx, l, run, runs.Result{}))
+	must(clienthook.Of(c).FinishRun(ctx, l, run, runs.Result{}))
 }
 
 func TestOneMemberWithWrongIssuersHarmsNoJob(t *testing.T) {

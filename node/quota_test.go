@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/protocol/quotas"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -76,7 +77,7 @@ func TestQuotasOfStreamsAndStoredData(t *testing.T) {
 			return u.post("/v1/publish", `{"topic": "%s/0", "payload": %q}`, u.name, strings.Repeat(kilobyte, 60))
 		}},
 		{quotas.Jobs, func(u user, i int) error {
-			_, err := u.client.SetSchedule(ctx, fmt.Sprint(u.name, "/", i), must(runs.ParseSchedule("@daily")), time.Now())
+			_, err := clienthook.Of(u.client).SetSchedule(ctx, fmt.Sprint(u.name, "/", i), must(runs.ParseSchedule("@daily")), time.Now())
 			return err
 		}},
 		{"watches and subscriptions", func(u user, _ int) error {
@@ -217,7 +218,7 @@ func TestFloodOfRequestsDoesNotHarmAnotherRule(t *testing.T) {
 			for i := 0; ctx.Err() == nil; i++ {
 				start, job := time.Now(), fmt.Sprint("other/", i%10)
 				must(0, must(other.Acquire(timeout(t), job)).Release(timeout(t)))
-				must(other.SetSchedule(timeout(t), job, must(runs.ParseSchedule("@daily")), time.Now()))
+				must(clienthook.Of(other).SetSchedule(timeout(t), job, must(runs.ParseSchedule("@daily")), time.Now()))
 				slowest = max(slowest, time.Since(start))
 			}
 			t.Logf("the slowest acquire, release and schedule took %v", slowest)

@@ -7,7 +7,7 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
-// Client is the part of client.Client that a scheduler uses.
+// Client is the part of clienthook.Client that a scheduler uses.
 type Client interface {
 	SetSchedule(ctx context.Context, name string, s *runs.Schedule, started time.Time) (runs.Job, error)
 	GetRun(ctx context.Context, name, key string) (runs.Run, error)
@@ -46,7 +46,7 @@ type Attempt struct {
 	Start func(ctx context.Context, record StartFunc) (run runs.Run, started bool, err error)
 }
 
-// StartFunc is client.Client.StartRun for the worker's lease and key.
+// StartFunc is clienthook.Client.StartRun for the worker's lease and key.
 type StartFunc func(context.Context, runs.StartOptions) (run runs.Run, started bool, err error)
 
 // Result is the end of an Attempt.

@@ -82,10 +82,10 @@ var components = []struct{ packages, mayImport patterns }{
 	{"internal/rpc/...", apiTypes + quotas + "transport/... internal/rpc/... internal/health"},
 	{"transport/...", apiTypes + "transport/... internal/rpc/... internal/health"},
 	{"coorddtest", apiTypes + "arbiter/setup client node internal/nodehook internal/testing/memnet"},
-	{"internal/scheduler", "leases leases/clock leases/runs tokens"},
+	{"internal/scheduler/...", "leases leases/clock leases/runs tokens"},
 	{
 		"client",
-		apiTypes + "transport tokens/guard internal/protocol/holder internal/scheduler internal/config/jobcluster",
+		apiTypes + "transport tokens/guard internal/protocol/holder internal/scheduler/... internal/config/jobcluster",
 	},
 	{
 		"node/internal/lessor",
@@ -101,7 +101,7 @@ var components = []struct{ packages, mayImport patterns }{
 		internal/nodehook internal/protocol/proof internal/state/runstore`,
 	},
 	{
-		drills, apiTypes + drills + "internal/rpc/auth " +
+		drills, apiTypes + drills + "internal/rpc/auth internal/scheduler/clienthook " +
 			"arbiter/replicated arbiter/setup client node transport transport/api/... internal/protocol/authority",
 	},
 	{"internal/config/...", apiTypes + "arbiter/... client node transport internal/rpc/auth internal/config/..."},
@@ -114,7 +114,7 @@ var components = []struct{ packages, mayImport patterns }{
 		"cmd/... examples/...",
 		apiTypes + engines + drills + `cmd/... internal/config/... member client node fsm internal/protocol/table
 		transport transport/api/... internal/rpc/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki
-		internal/scheduler`,
+		internal/scheduler/...`,
 	},
 }
 

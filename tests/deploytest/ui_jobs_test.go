@@ -20,6 +20,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/dynamodb"
 	"github.com/coordd/coordd/arbiter/replicated"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/internal/state/runstore"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/internal/testing/oidctest"
@@ -128,7 +129,7 @@ func (h *jobHistory) run(name, key, site string, outcome rune) {
 }
 
 func (p *pageTest) startRun(name string, scheduled time.Time) {
-	_, _, err := p.client.StartRun(p.t.Context(), p.acquire(name, "exporter", "azure"),
+	_, _, err := clienthook.Of(p.client).StartRun(p.t.Context(), p.acquire(name, "exporter", "azure"),
 		runs.ScheduledKey(scheduled), runs.StartOptions{})
 	must(p.t, err)
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/protocol/timing"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
@@ -314,8 +315,9 @@ func TestCrashedDelegateBlocksItsDomainForItsTTL(t *testing.T) {
 			!strings.Contains(err.Error(), "the delegate of @jobs at "+c.Addr(i)) {
 			c.t.Errorf("got %v, want an error that names the delegate", err)
 		}
-		if err := k.ConnectionErr("@jobs/42"); err == nil || !strings.Contains(err.Error(), "the delegate of @jobs") {
-			c.t.Errorf("ConnectionErr: got %v, want an error that names the delegate", err)
+		connErr := clienthook.Of(k).ConnectionErr("@jobs/42")
+		if connErr == nil || !strings.Contains(connErr.Error(), "the delegate of @jobs") {
+			c.t.Errorf("ConnectionErr: got %v, want an error that names the delegate", connErr)
 		}
 		c.Restart(i)
 		time.Sleep(5 * time.Second)

@@ -20,6 +20,7 @@ import (
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/leases"
@@ -356,7 +357,7 @@ func TestUngrantableTTLIsExplained(t *testing.T) {
 		standby.Go(func() {
 			explained := 0
 			_, err := k.Acquire(t.Context(), "free", client.WithTTL(time.Minute),
-				client.OnLimit(func(error) { explained++ }))
+				clienthook.OnLimit(func(error) { explained++ }).(client.LeaseOption))
 			if err != nil || explained != 1 {
 				t.Errorf("standby: got %v and %d explanations, want the lease and one", err, explained)
 			}

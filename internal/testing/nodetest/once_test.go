@@ -11,6 +11,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
@@ -139,7 +140,8 @@ func TestCompletedKeyDoesNotRunAgainAfterRecovery(t *testing.T) {
 					c.arbiter.Delete(key)
 				}
 			}
-			if _, started, err := worker.StartRun(c.within(2*time.Second), l, "monday", runs.StartOptions{}); started {
+			hidden := clienthook.Of(worker)
+			if _, started, err := hidden.StartRun(c.within(2*time.Second), l, "monday", runs.StartOptions{}); started {
 				t.Fatalf("%s lost: a completed key started before the recovery (%v)", lost, err)
 			}
 			l.Release(c.within(time.Second))
@@ -261,9 +263,9 @@ func TestFirstRunOnSlowStores(t *testing.T) {
 			c.t.Fatal(err)
 		}
 		ctx := c.within(21 * time.Second) // usually too little if each member got only its share of a try
-		run, _, err := worker.StartRun(ctx, l, "monday", runs.StartOptions{})
+		run, _, err := clienthook.Of(worker).StartRun(ctx, l, "monday", runs.StartOptions{})
 		if err == nil {
-			_, err = worker.FinishRun(ctx, l, run, runs.Result{})
+			_, err = clienthook.Of(worker).FinishRun(ctx, l, run, runs.Result{})
 		}
 		if err != nil {
 			c.Violationf("the run failed: %v", err)

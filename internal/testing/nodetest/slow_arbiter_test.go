@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/faulty"
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/leases"
@@ -85,16 +86,16 @@ func TestRunsAndListsWorkWithSlowArbiter(t *testing.T) {
 		}
 		var run runs.Run
 		step("start", 11*time.Second, func(ctx context.Context) (err error) {
-			run, _, err = worker.StartRun(ctx, l, "monday", runs.StartOptions{})
+			run, _, err = clienthook.Of(worker).StartRun(ctx, l, "monday", runs.StartOptions{})
 			return err
 		})
 		step("finish", 5*time.Second, func(ctx context.Context) error {
-			_, err := worker.FinishRun(ctx, l, run, runs.Result{})
+			_, err := clienthook.Of(worker).FinishRun(ctx, l, run, runs.Result{})
 			return err
 		})
 		step("schedule", 10*time.Second, func(ctx context.Context) error {
 			s, _ := runs.ParseSchedule("0 3 * * *")
-			_, err := worker.SetSchedule(ctx, "nightly", s, time.Now())
+			_, err := clienthook.Of(worker).SetSchedule(ctx, "nightly", s, time.Now())
 			return err
 		})
 		step("list runs", 11*time.Second, func(ctx context.Context) error {
@@ -153,7 +154,7 @@ func TestTimeoutsNameSlowArbiter(t *testing.T) {
 		}
 		for limit := 4 * time.Second; limit <= 7*time.Second; limit += slowRoundTrip { // ends at each step
 			key := fmt.Sprint(limit)
-			if _, _, err := worker.StartRun(c.within(limit), l, key, runs.StartOptions{}); err != nil {
+			if _, _, err := clienthook.Of(worker).StartRun(c.within(limit), l, key, runs.StartOptions{}); err != nil {
 				check("start within "+key, err)
 			}
 		}
@@ -182,7 +183,8 @@ func TestStartLeavesMembersWithASlowLink(t *testing.T) {
 					return faulty.Fault{Before: faulty.Delay(c.True, delay)}
 				})
 			}
-			if _, _, err := worker.StartRun(c.within(5*time.Second), l, "monday", runs.StartOptions{}); err != nil {
+			hidden := clienthook.Of(worker)
+			if _, _, err := hidden.StartRun(c.within(5*time.Second), l, "monday", runs.StartOptions{}); err != nil {
 				t.Errorf("with a delay of %v: %v", delay, err)
 			}
 			c.HealArbiter()

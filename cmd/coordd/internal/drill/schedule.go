@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/leases/runs"
 )
 
@@ -64,7 +65,7 @@ func (j *scheduledJob) locked(f func()) {
 }
 
 func (j *scheduledJob) schedule(ctx context.Context, c *drillClient) {
-	_, _, err := c.client.DueKey(ctx, j.name, jobSchedule, j.from) // records the schedule
+	_, _, err := clienthook.Of(c.client).DueKey(ctx, j.name, jobSchedule, j.from) // records the schedule
 	for at, over := jobSchedule.Next(j.from), false; err == nil; at = jobSchedule.Next(at) {
 		c.runner.sleep(ctx, time.Until(at))
 		j.locked(func() { over = !j.until.IsZero() && at.After(j.until) })

@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/config/jobcluster"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/retry"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -38,7 +39,7 @@ func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, err
 	for failures := 0; ; {
 		select {
 		case <-probe.C:
-			reason := c.ConnectionErr(j.name)
+			reason := clienthook.Of(c).ConnectionErr(j.name)
 			if reason == nil {
 				failures = 0
 			} else if failures++; failures == 2 {
@@ -104,7 +105,7 @@ func (j *job) queue(ctx context.Context, c *client.Client) (*client.Lease, error
 	ctx, cancel := cli.WithFlagDeadline(ctx, j.waitEnd, time.Duration(j.wait), "--wait")
 	defer cancel()
 	queued := false
-	explain := client.OnLimit(func(err error) { j.infof("%v; retrying", err) })
+	explain := clienthook.OnLimit(func(err error) { j.infof("%v; retrying", err) }).(client.LeaseOption)
 	return c.Acquire(ctx, j.name, j.leaseOptions(explain, client.OnQueued(func(position int) {
 		if !queued {
 			j.infof("waiting for lease %q at position %d in the queue", j.name, position)

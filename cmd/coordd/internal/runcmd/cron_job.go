@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/scheduler"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -42,7 +43,7 @@ func (j *cronJob) loop(ctx context.Context, c *client.Client) error {
 	defer cancel()
 
 	if j.group == nil {
-		j.group = scheduler.NewGroup(c, j.owner())
+		j.group = scheduler.NewGroup(clienthook.Of(c), j.owner())
 		go j.group.SendHeartbeats(ctx, j.warnf)
 
 		j.group.Add(j.name, j.definition())
@@ -129,7 +130,7 @@ func (j *cronJob) Attempt(ctx context.Context, a scheduler.Attempt) scheduler.Re
 	j.expired = a.Expired
 	j.startAttempt = func(ctx context.Context, c *client.Client, lease *client.Lease) (runs.Run, bool, error) {
 		return a.Start(ctx, func(ctx context.Context, o runs.StartOptions) (runs.Run, bool, error) {
-			return c.StartRun(ctx, lease, a.Key, o)
+			return clienthook.Of(c).StartRun(ctx, lease, a.Key, o)
 		})
 	}
 

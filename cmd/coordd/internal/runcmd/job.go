@@ -24,6 +24,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/scheduler"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
@@ -59,7 +60,7 @@ type job struct {
 	attempt runs.Run       // with --once
 	zone    *time.Location // of that attempt's time
 	waitEnd time.Time      // when --wait ends for the current term
-	// startAttempt, if set, replaces Client.StartRun.
+	// startAttempt, if set, replaces clienthook.Client.StartRun.
 	startAttempt func(context.Context, *client.Client, *client.Lease) (runs.Run, bool, error)
 	expired      func() bool    // see scheduler.Attempt; may be nil
 	onDrain      func()         // called when a drain begins; may be nil
@@ -285,7 +286,7 @@ func (j *job) failedToExecute(c *client.Client, lease *client.Lease, cause error
 	err := j.startError(cause)
 	if errors.Is(cause, supervisor.ErrTooLate) {
 		if j.once.key != "" {
-			c.AbandonRun(lease.Context(), lease, j.once.key, err)
+			clienthook.Of(c).AbandonRun(lease.Context(), lease, j.once.key, err)
 		}
 		return term{err: err, last: j.stopping}
 	}
@@ -421,7 +422,7 @@ func (j *job) reportOverdue(c *client.Client, lease *client.Lease) bool {
 
 // renewErr returns why the lease is not renewed, or nil if no try has failed.
 func (j *job) renewErr(c *client.Client, lease *client.Lease) error {
-	return cmp.Or(c.ConnectionErr(j.name), lease.RenewErr())
+	return cmp.Or(clienthook.Of(c).ConnectionErr(j.name), clienthook.RenewErr(lease))
 }
 
 // isBroken reports whether an operator broke the lease. The holder then has until its deadline to

@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/leases/runs"
 )
 
@@ -76,7 +77,7 @@ func (j *job) checkBeforeRestore(c *client.Client, lease *client.Lease) (isCompl
 	defer cancel()
 	var r runs.Run
 	err = j.callBeforeStart(ctx, func(ctx context.Context) (err error) {
-		r, err = c.GetRun(ctx, j.name, j.once.key)
+		r, err = clienthook.Of(c).GetRun(ctx, j.name, j.once.key)
 		return err
 	})
 	return err == nil && r.Outcome == runs.Completed && j.skip(r), err
@@ -126,12 +127,12 @@ func (j *job) startRun(c *client.Client, lease *client.Lease) (execute bool, err
 		if j.startAttempt != nil {
 			j.attempt, execute, err = j.startAttempt(ctx, c, lease)
 		} else {
-			j.attempt, execute, err = c.StartRun(ctx, lease, j.once.key, j.once.startOptions())
+			j.attempt, execute, err = clienthook.Of(c).StartRun(ctx, lease, j.once.key, j.once.startOptions())
 		}
 		return err
 	})
 
-	c.AbandonRun(ctx, lease, j.once.key, err)
+	clienthook.Of(c).AbandonRun(ctx, lease, j.once.key, err)
 	switch {
 	case errors.Is(err, runs.ErrNotRetried) && j.attempt.Outcome.Final() && j.schedule.Schedule != nil:
 		j.skip(j.attempt) // an operator has decided that
@@ -238,7 +239,7 @@ func (j *job) recordInterruption(c *client.Client, lease *client.Lease, reason s
 		ctx, cancel := context.WithTimeout(lease.Context(), 3*time.Second)
 		defer cancel()
 		result := runs.Result{Interrupted: true, Reason: reason, Output: j.tail.String()}
-		_, _ = c.FinishRun(ctx, lease, j.attempt, result)
+		_, _ = clienthook.Of(c).FinishRun(ctx, lease, j.attempt, result)
 	}
 }
 
@@ -267,7 +268,7 @@ func (j *job) recordResult(c *client.Client, lease *client.Lease, result runs.Re
 	warning := fmt.Sprintf("recording the result first; repeat the signal to give up, and key %q may run again", key)
 	err := j.untilRepeatedSignal(context.Background(), warning, func(ctx context.Context) error {
 		return reportIfSlow(ctx, func(ctx context.Context) error {
-			_, err := c.FinishRun(ctx, lease, j.attempt, result)
+			_, err := clienthook.Of(c).FinishRun(ctx, lease, j.attempt, result)
 			return err
 		}, func(err error) {
 			j.warnf("run %s: %s; keeping the lease and retrying until it is recorded", j.name, errs.OneLine(err))

@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
@@ -145,7 +146,8 @@ func (s *saver) open(
 
 	anyCtx, cancel := cli.WithTimeout(ctx, cli.AnyReadTimeout)
 	defer cancel()
-	opts = append(opts, client.WithAnyRead(), client.WithSoleWriter()) // the token was just granted
+	soleWriter := clienthook.SoleWriter().(client.CheckpointOption) // the token was just granted
+	opts = append(opts, client.WithAnyRead(), soleWriter)
 	saved, incomplete := c.CheckpointOf(anyCtx, s.job.name, token, proof, opts...)
 	if incomplete != nil { // no node responded
 		return nil, err

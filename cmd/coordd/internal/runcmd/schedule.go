@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
@@ -78,7 +79,7 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 
 	var listed runs.Job
 	err := j.callBeforeStart(limited, func(ctx context.Context) (err error) {
-		j.once.key, listed, err = c.DueKey(ctx, j.name, j.schedule.Schedule, j.schedule.startedAt)
+		j.once.key, listed, err = clienthook.Of(c).DueKey(ctx, j.name, j.schedule.Schedule, j.schedule.startedAt)
 		return err
 	})
 	if err != nil {
