@@ -9,73 +9,84 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// Size limits for one log entry. Larger entries would delay heartbeats.
-const (
-	maxOps   = 4096
-	maxBytes = 512 << 10
-)
+// Entry is the payload of a Raft log entry: a batch of ops, the commands to the lease table, and the
+// term in which they were proposed. FSM skips an entry that Raft appended in any other term.
+//
+// The encoding is a header with a magic byte, the format's version and the first release that can
+// read it, then the term as a uvarint, and then the encoded ops up to the end of the data. Entries are
+// stored on disk and read by members of other releases, so see CONTRIBUTING.md before changing it.
+type Entry struct {
+	Term uint64
+	Ops  []table.Op
+}
 
 const (
 	entryMagic   = 'L'
 	entryVersion = 1
 )
 
-// Entry is the payload of a Raft log entry: the ops of one group commit and the term in which they
-// were proposed.
-type Entry struct {
-	Term uint64
-	Ops  []table.Op
-}
+// The Proposer keeps an entry within these limits, because larger ones would delay Raft's heartbeats.
+// Decoding enforces only maxOps.
+const (
+	maxOps   = 4096
+	maxBytes = 512 << 10
+)
 
-// appendEntryHeader starts an entry. The rest of the entry is a sequence of encoded ops.
-func appendEntryHeader(b []byte, term uint64) []byte {
-	b = table.AppendHeader(b, entryMagic, entryVersion, leases.FirstRelease)
-	return binary.AppendUvarint(b, term)
+// appendEntryHeader appends everything that precedes an entry's ops. It has no count of them, so the
+// Proposer can append ops until the entry is full.
+func appendEntryHeader(buf []byte, term uint64) []byte {
+	buf = table.AppendHeader(buf, entryMagic, entryVersion, leases.FirstRelease)
+	return binary.AppendUvarint(buf, term)
 }
 
 // Encode returns the entry's binary encoding.
 func (e Entry) Encode() []byte {
-	b := appendEntryHeader(nil, e.Term)
+	data := appendEntryHeader(nil, e.Term)
 	for _, op := range e.Ops {
-		b = table.AppendOp(b, op)
+		data = table.AppendOp(data, op)
 	}
-	return b
+	return data
 }
 
-// DecodeEntry is the inverse of Encode. It returns leases.ErrUnreadable for an entry from a newer
-// release and leases.ErrCorrupt for invalid data.
-func DecodeEntry(b []byte) (Entry, error) { return decodeEntry(b, nil) }
+// DecodeEntry is the inverse of Encode. Its error matches leases.ErrUnreadable for an entry from a
+// newer release, and leases.ErrCorrupt for invalid data.
+func DecodeEntry(data []byte) (Entry, error) { return decodeEntry(data, nil) }
 
-// decodeEntry is like DecodeEntry, but reuses ops as a buffer.
-func decodeEntry(b []byte, ops []table.Op) (Entry, error) {
-	version, since, b, err := table.ReadHeader(b, entryMagic)
+// decodeEntry is like DecodeEntry, but reuses opsBuf for the entry's ops.
+func decodeEntry(data []byte, opsBuf []table.Op) (Entry, error) {
+	version, firstRelease, rest, err := table.ReadHeader(data, entryMagic)
 	if err != nil {
 		return Entry{}, fmt.Errorf("log entry: %w", err)
 	}
-	if err := leases.CheckVersion("log entry", version, entryVersion, since); err != nil {
+	if err := leases.CheckVersion("log entry", version, entryVersion, firstRelease); err != nil {
 		return Entry{}, err
 	}
 
-	e := Entry{Ops: ops[:0]}
-	term, n := binary.Uvarint(b)
-	if n <= 0 || n > 1 && b[n-1] == 0 { // not the shortest form
+	// Accept only the shortest form of the term, so that it has exactly one encoding.
+	term, size := binary.Uvarint(rest)
+	padded := size > 1 && rest[size-1] == 0
+	if size <= 0 || padded {
 		return Entry{}, fmt.Errorf("log entry: %w: invalid term", leases.ErrCorrupt)
 	}
+	rest = rest[size:]
 
-	e.Term = term
-	b = b[n:]
+	ops := opsBuf[:0]
 	var decoder table.OpDecoder
-	for len(b) > 0 {
-		if len(e.Ops) == maxOps {
+	for len(rest) > 0 {
+		if len(ops) == maxOps {
 			return Entry{}, fmt.Errorf("log entry: %w: more than %d ops", leases.ErrCorrupt, maxOps)
 		}
-		e.Ops = append(e.Ops, table.Op{})
-		if b, err = decoder.Decode(b, &e.Ops[len(e.Ops)-1]); err != nil {
+
+		ops = append(ops, table.Op{})
+		rest, err = decoder.Decode(rest, &ops[len(ops)-1])
+		if err != nil {
+			// For an op from a newer release, only the header can say which release is needed.
 			if unreadable, ok := errors.AsType[*leases.UnreadableError](err); ok {
-				unreadable.Since = since
+				unreadable.Since = firstRelease
 			}
-			return Entry{}, fmt.Errorf("log entry, op %d: %w", len(e.Ops), err)
+			return Entry{}, fmt.Errorf("log entry, op %d: %w", len(ops), err)
 		}
 	}
-	return e, nil
+
+	return Entry{Term: term, Ops: ops}, nil
 }

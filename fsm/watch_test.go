@@ -24,7 +24,7 @@ type watchResult struct {
 	err error
 }
 
-// startChanges calls Changes in the background.
+// startChanges calls waitForChanges in the background.
 func startChanges(t *testing.T, f *FSM, prefix string, from leases.Position) <-chan watchResult {
 	t.Helper()
 	result := make(chan watchResult, 1)
@@ -32,7 +32,7 @@ func startChanges(t *testing.T, f *FSM, prefix string, from leases.Position) <-c
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
-		b, err := f.Changes(ctx, prefix, from)
+		b, err := f.waitForChanges(ctx, prefix, from)
 		result <- watchResult{b, err}
 	}()
 	t.Cleanup(func() { cancel(); <-ended })
@@ -75,7 +75,7 @@ func TestChangesComeInOrder(t *testing.T) {
 		{"a/1", at(1, 2), []string{all[3], all[5]}},
 		{"b", at(1, 1), []string{all[1], all[2], all[4]}},
 	} {
-		b, err := f.Changes(t.Context(), c.prefix, c.from)
+		b, err := f.waitForChanges(t.Context(), c.prefix, c.from)
 		var got []string
 		for _, change := range b.Changes {
 			got = append(got, fmt.Sprintf("%d %v %s", change.Revision, change.Kind, change.Name))
@@ -150,7 +150,7 @@ func TestChangesAreSplitIntoBatches(t *testing.T) {
 		var got []int
 		revision := uint64(0)
 		for from := at(1, 1); from != now; {
-			b, err := f.Changes(t.Context(), c.prefix, from)
+			b, err := f.waitForChanges(t.Context(), c.prefix, from)
 			if err != nil {
 				t.Fatalf("%q since %v: %v", c.prefix, from, err)
 			}
@@ -231,7 +231,7 @@ func TestPositionsLostInRecoveryAreMissed(t *testing.T) {
 	for _, from := range []leases.Position{
 		at(1, 6), at(1, 7), at(1, 100), at(2, 6), at(1024, 6), at(1025, 5), at(0, 5), at(2, 2),
 	} {
-		_, err := f.Changes(t.Context(), "", from)
+		_, err := f.waitForChanges(t.Context(), "", from)
 		var missed *leases.MissedError
 		if !errors.As(err, &missed) || *missed != (leases.MissedError{From: from, Newest: at(1025, 6)}) {
 			t.Errorf("since %v: got %v, want it missed, since 0/0 up to 1025/6", from, err)
@@ -239,7 +239,7 @@ func TestPositionsLostInRecoveryAreMissed(t *testing.T) {
 	}
 	toggle(f, "job", 1)
 	for _, from := range []leases.Position{at(1, 5), at(1025, 6)} { // these are in the recovered history
-		if b, err := f.Changes(t.Context(), "", from); err != nil || len(b.Changes) != 1 || b.At != at(1025, 7) {
+		if b, err := f.waitForChanges(t.Context(), "", from); err != nil || len(b.Changes) != 1 || b.At != at(1025, 7) {
 			t.Errorf("since %v: got %+v, %v", from, b, err)
 		}
 	}
@@ -262,7 +262,7 @@ func TestRestoreEndsOlderWatches(t *testing.T) {
 		if a := <-waits; !errors.As(a.err, &missed) || *missed != want {
 			t.Errorf("waiting watcher: got %v, want %v", a.err, &want)
 		}
-		if _, err := f.Changes(t.Context(), "", at(1, 9)); !errors.Is(err, leases.ErrMissed) {
+		if _, err := f.waitForChanges(t.Context(), "", at(1, 9)); !errors.Is(err, leases.ErrMissed) {
 			t.Errorf("since before the snapshot: got %v, want %v", err, leases.ErrMissed)
 		}
 		if f.Position() != at(1, 10) || f.feed.ring != nil {
@@ -320,7 +320,7 @@ func TestChangesEndWithTheContext(t *testing.T) {
 		for _, from := range []leases.Position{at(1, 1), at(1, math.MaxUint64), at(9, 9)} {
 			ctx, cancel := context.WithCancelCause(t.Context())
 			time.AfterFunc(time.Hour, func() { cancel(cause) })
-			if b, err := f.Changes(ctx, "", from); !errors.Is(err, cause) || len(b.Changes) != 0 {
+			if b, err := f.waitForChanges(ctx, "", from); !errors.Is(err, cause) || len(b.Changes) != 0 {
 				t.Errorf("since %v: got %+v, %v, want %v", from, b, err, cause)
 			}
 		}
@@ -344,7 +344,7 @@ func TestConcurrentWatchersSeeEveryChange(t *testing.T) {
 				}
 				n, revision := 0, uint64(0)
 				for from := at(1, 1); n < want; {
-					b, err := f.Changes(ctx, prefix, from)
+					b, err := f.waitForChanges(ctx, prefix, from)
 					if err != nil {
 						t.Errorf("%q since %v, after %d changes: %v", prefix, from, n, err)
 						return
@@ -382,7 +382,7 @@ func watch(t testing.TB, f *FSM, watchers int) (stop func()) {
 	for range watchers {
 		group.Go(func() {
 			for from := f.Position(); ; {
-				b, err := f.Changes(ctx, "", from)
+				b, err := f.waitForChanges(ctx, "", from)
 				switch {
 				case errors.Is(err, leases.ErrMissed): // it was too slow
 					from = f.Position()
