@@ -18,6 +18,18 @@ import (
 	"github.com/coordd/coordd/transport"
 )
 
+// Acquiring a lease takes up to three nested loops:
+//
+//   - Client.acquire starts attempts. Each has a random ID, and can lead to at most one lease. A new one
+//     is needed only if the last one is spent, as when its grant ended before it could be confirmed.
+//   - attempt.run sends the attempt's request until the response is definite. The cluster recognizes the
+//     ID, so a repeated request keeps its place in the queue and gets the same token.
+//   - attempt.await waits for the response to one request. Responses, queue positions and timeouts all
+//     arrive in the lease's inbox.
+//
+// A request without a response may have been granted. An attempt that gives up therefore withdraws
+// itself, or the name would stay taken for a TTL. Package holder decides whether a grant is valid.
+
 const (
 	// resendInterval is how long a queued request waits, plus up to 25% jitter, before it is
 	// resent. Resending keeps the queue position and checks that the node still responds.
@@ -41,20 +53,20 @@ var (
 // Acquire blocks until it holds the named lease or ctx ends. Waiting clients queue in FIFO order.
 // Leases are not reentrant: a client that already holds the lease queues like any other.
 //
-// If ctx ends, the error wraps its cause and the last failure. That is a *leases.HeldError if the
-// lease is held, or else one of leases.ErrUnavailable, ErrUnknownOutcome, ErrNotLeader,
+// If ctx ends, the error wraps its cause and the last failure. That is a [*leases.HeldError] if the
+// lease is held, or else one of [leases.ErrUnavailable], ErrUnknownOutcome, ErrNotLeader,
 // ErrNoQuorum, ErrWrongCluster, ErrGrace and ErrExhausted. Acquire fails immediately with
-// leases.ErrInvalid or ErrClosed.
+// [leases.ErrInvalid] or ErrClosed.
 //
 // After a failure, the client withdraws the attempt in the background in case it was granted.
 func (c *Client) Acquire(ctx context.Context, name string, opts ...LeaseOption) (*Lease, error) {
 	return c.acquire(ctx, name, true, opts)
 }
 
-// TryAcquire is like Acquire, but returns a *leases.HeldError instead of queuing. It still retries
-// until ctx ends if no node is available or the cluster is in a grace period. In the latter case
-// the error wraps a *leases.GraceError with the time remaining. It does not wait for a higher TTL
-// ceiling or for capacity, but returns a *leases.CeilingError or leases.ErrExhausted.
+// TryAcquire is like Acquire, but returns a [*leases.HeldError] instead of queuing. It still retries
+// until ctx ends if no node is available or the cluster is in a grace period. In the latter case the
+// error wraps a [*leases.GraceError] with the time remaining. It does not wait for a higher TTL
+// ceiling or for capacity, but returns a [*leases.CeilingError] or [leases.ErrExhausted].
 func (c *Client) TryAcquire(ctx context.Context, name string, opts ...LeaseOption) (*Lease, error) {
 	return c.acquire(ctx, name, false, opts)
 }
@@ -67,51 +79,69 @@ func (c *Client) acquireForWork(ctx context.Context, name string, opts []LeaseOp
 	})...)
 }
 
+// acquire implements Acquire if queue is set, and otherwise TryAcquire.
 func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []LeaseOption) (*Lease, error) {
 	o := leaseOptions{ttl: DefaultTTL, owner: c.owner}
-	if len(opts) > 0 {
+	if len(opts) > 0 { // with allocates
 		o = o.with(opts)
 	}
 	if err := o.validateRenewals(); err != nil {
 		return nil, err
 	}
+
 	if l := c.acquireDirect(ctx, name, &o); l != nil {
 		return l, nil
 	}
 
-	for failures := 0; ; {
+	failures := 0
+	for {
 		c.pause(ctx, backoff(failures, requestTimeout(o.ttl)))
+
 		req := o.newRequest(name)
 		if err := req.Validate(); err != nil {
 			return nil, err
 		}
-		a := attempt{lease: newLease(ctx, c, req), ctx: ctx, queue: queue, onQueued: o.onQueued, onLimit: o.onLimit}
-		a.lease.forWork, a.lease.renewInterval, a.ttlSet = o.forWork, o.renewInterval(), o.ttlSet
+
+		l := newLease(ctx, c, req)
+		l.forWork = o.forWork
+		l.renewInterval = o.renewInterval()
+		a := attempt{lease: l, ctx: ctx, queue: queue, ttlSet: o.ttlSet, onQueued: o.onQueued, onLimit: o.onLimit}
+
 		err := a.run()
-		switch {
-		case err == nil:
-			a.lease.releaseOnClose.Store(!o.manualRelease)
-			if err := c.checkAddrs(ctx); err != nil {
-				_ = a.lease.Release(ctx)
-				return nil, err
-			}
-			if c.callsCtx.Err() != nil { // Close may have missed the flag
-				_ = a.lease.Release(c.callsCtx)
-				return nil, errClosed
-			}
-			return a.lease, nil
-		case a.lowerTTL > 0:
+		if err == nil {
+			l.releaseOnClose.Store(!o.manualRelease)
+			return c.keepOrRelease(ctx, l)
+		}
+		if a.lowerTTL > 0 {
 			o.ttl = a.lowerTTL
 			continue
-		case !errors.Is(err, errAttemptFailed):
+		}
+		if !errors.Is(err, errAttemptFailed) {
 			return nil, err
 		}
+
 		failures++
 		c.log.Info("retrying acquire with a new attempt", "lease", name, "err", err)
 	}
 }
 
-// checkAddrs follows a grant, because by then the client knows the members and need not dial them.
+// keepOrRelease returns a newly held lease, or releases it if the application must not use it.
+func (c *Client) keepOrRelease(ctx context.Context, l *Lease) (*Lease, error) {
+	if err := c.checkAddrs(ctx); err != nil {
+		_ = l.Release(ctx)
+		return nil, err
+	}
+
+	// Close may have looked at the lease before releaseOnClose was set.
+	if c.callsCtx.Err() != nil {
+		_ = l.Release(c.callsCtx)
+		return nil, errClosed
+	}
+	return l, nil
+}
+
+// checkAddrs fails if the addresses passed to Dial lead to two clusters, which could both grant a name.
+// It follows a grant, because by then the client knows the members and need not dial them.
 func (c *Client) checkAddrs(ctx context.Context) error {
 	if conn, ok := c.backend.(*transport.Conn); ok {
 		if err := conn.CheckAddrs(ctx); err != nil {
@@ -134,6 +164,7 @@ func (c *Client) pause(ctx context.Context, d time.Duration) {
 	if d > 0 {
 		ctx, cancel := mergeCancel(ctx, c.callsCtx)
 		defer cancel()
+
 		sleep(ctx, c.clock, d)
 	}
 }
@@ -142,8 +173,8 @@ func (c *Client) pause(ctx context.Context, d time.Duration) {
 // definite response. It is not safe for concurrent use.
 type attempt struct {
 	lease    *Lease
-	queue    bool
-	ttlSet   bool // by the caller
+	queue    bool // wait if the lease is held; false for TryAcquire
+	ttlSet   bool // the caller chose the TTL, so a domain's default does not replace it
 	onQueued func(position int)
 	onLimit  func(error)
 
@@ -186,20 +217,22 @@ func (a *attempt) run() error {
 		}
 	}()
 
-	for tries, refusals := 0, 0; !a.stopped(); {
-		maxDelay := requestTimeout(a.lease.req.TTL)
-		s, _, err := a.lease.sessions.current()
-		if s == nil {
-			s, err = a.lease.sessions.get(a.blockingContext())
-		}
+	tries := 0    // failures since the request was last queued
+	refusals := 0 // failures because the node has too many clients
+	for !a.stopped() {
+		s, err := a.session()
 		if err == nil {
 			err = a.request(s)
-		} else if !a.stopped() && !(a.queue && atLimit(err)) { // the backend is closed
+		} else if !a.stopped() && !a.waitsOut(err) { // the backend is closed, misconfigured or full
 			return a.quit(err)
 		}
-		switch {
-		case err == nil:
+		if err == nil {
 			return nil
+		}
+
+		// Decide whether to send the request again, and how soon.
+		maxDelay := requestTimeout(a.lease.req.TTL)
+		switch {
 		case errors.Is(err, errResend):
 			tries = 0
 			continue
@@ -207,14 +240,16 @@ func (a *attempt) run() error {
 			maxDelay = a.noteGrace(err)
 		case errors.Is(err, leases.ErrHeld) && a.queue: // the server's wait timed out
 			tries = 0
-		case atLimit(err) && a.queue:
+		case a.waitsOut(err):
 			a.noteLimit(err)
 		case errors.Is(err, errAttemptFailed), isDefinite(err):
 			return a.quit(err)
 		}
+
 		if !errors.Is(err, errWaitEnded) {
 			a.lastErr = err
 		}
+
 		tries++
 		delay := backoff(tries, maxDelay)
 		if leases.IsClientLimit(err) {
@@ -223,8 +258,20 @@ func (a *attempt) run() error {
 		}
 		sleep(a.blockingContext(), c.clock, delay)
 	}
+
 	return a.quit(a.failure())
 }
+
+// session returns a live session. It creates the blocking context only if it has to wait for one.
+func (a *attempt) session() (leases.Session, error) {
+	if s, _, _ := a.lease.sessions.current(); s != nil {
+		return s, nil
+	}
+	return a.lease.sessions.get(a.blockingContext())
+}
+
+// waitsOut reports whether err is a limit, and the attempt waits until that allows the request.
+func (a *attempt) waitsOut(err error) bool { return a.queue && atLimit(err) }
 
 // request sends the request once, and waits for the response.
 func (a *attempt) request(s leases.Session) error {
@@ -234,6 +281,7 @@ func (a *attempt) request(s leases.Session) error {
 		a.lowerTTL = ttl // an attempt never changes its TTL
 		return errAttemptFailed
 	}
+
 	l.client.warnShortTTL(l.req, info.AuthorityLease)
 	a.send(s)
 	return a.await(s)
@@ -242,18 +290,22 @@ func (a *attempt) request(s leases.Session) error {
 // send sends the request and posts the response to the lease's inbox.
 func (a *attempt) send(s leases.Session) {
 	l := a.lease
-	req := a.lease.req
+	req := l.req
 	if a.queue {
 		req.Wait = serverWait(a.ctx)
 	}
 
 	a.sends++
 	a.unresolved++
-	n := a.sends
+	seq := a.sends
 	a.sent = l.attempted()
-	responded := func(g leases.Grant, err error) { l.respond(response{n, g, err}) }
-	if s, ok := s.(asyncSession); ok && s.StartAcquire(req, responded) {
-		return
+	responded := func(g leases.Grant, err error) { l.respond(response{seq: seq, grant: g, err: err}) }
+
+	if async, ok := s.(asyncSession); ok {
+		started := async.StartAcquire(req, responded)
+		if started {
+			return
+		}
 	}
 
 	ctx := a.blockingContext()
@@ -294,40 +346,49 @@ func timeLeft(ctx context.Context) time.Duration {
 // await waits for the response to the latest request, or for a grant in response to any request.
 func (a *attempt) await(s leases.Session) error {
 	l := a.lease
-	c := a.lease.client
-	sessions := a.lease.sessions
-	timeout := requestTimeout(a.lease.req.TTL)
+	c := l.client
+	sessions := l.sessions
+	timeout := requestTimeout(l.req.TTL)
+
+	// An embedded delegate responds at once, which needs no timer.
 	in := l.takeInbox()
-	if r, responded := a.collect(in.responses); responded { // an embedded delegate responds at once
+	if r, responded := a.collect(in.responses); responded {
 		return a.handleResponse(s, r, true)
 	}
 
-	// Request timeouts use Go's clock, which is cheaper to read than c.clock.
+	// A node is in time if it responds or queues the request within the timeout. That is measured on
+	// Go's clock, which is cheaper to read than c.clock.
 	start := time.Now()
 	queued := false
 	inTime := func() bool { return queued || time.Since(start) <= timeout }
+
+	// The timer is first the timeout for a response. Once the request is queued, it is the time to resend.
 	limit := sessions.adjustTimeout(timeout)
 	until := a.sent.Add(limit)
 	c.timeouts.schedule(&l.timeout, until)
 	defer c.timeouts.cancel(&l.timeout)
+
 	for {
-		switch {
-		case in.position != 0:
+		if in.position != 0 {
 			sessions.onResponse(s, nil, inTime())
 			queued = true
 			until = c.clock.Now().Add(resendInterval + rand.N(resendInterval/4))
 			c.timeouts.schedule(&l.timeout, until)
 			a.setPosition(in.position, in.blocked)
-		case !in.timedOut || c.clock.Now().Before(until):
-		case !queued:
-			sessions.onTimeout(s, limit)
-			return fmt.Errorf("%w: no response within %v", leases.ErrUnknownOutcome, limit)
-		case timeLeft(a.ctx) > 2*responseMargin: // otherwise the final response is about to arrive
-			return errResend
+		} else if in.timedOut && !c.clock.Now().Before(until) { // the flag may be from an earlier timer
+			if !queued {
+				sessions.onTimeout(s, limit)
+				return fmt.Errorf("%w: no response within %v", leases.ErrUnknownOutcome, limit)
+			}
+			if timeLeft(a.ctx) > 2*responseMargin { // otherwise the final response is about to arrive
+				return errResend
+			}
 		}
+
 		if !a.wait() {
 			return errWaitEnded
 		}
+
 		in = l.takeInbox()
 		if r, responded := a.collect(in.responses); responded {
 			return a.handleResponse(s, r, inTime())
@@ -339,10 +400,14 @@ func (a *attempt) await(s leases.Session) error {
 // errors in response to superseded requests.
 func (a *attempt) collect(all []response) (chosen response, ok bool) {
 	for _, r := range all {
-		if r.err == nil || hadNoEffect(r.err) {
+		granted := r.err == nil
+		if granted || hadNoEffect(r.err) {
 			a.unresolved--
 		}
-		if r.err == nil || r.seq == a.sends && !ok {
+
+		// A grant takes precedence over an error.
+		firstForLatest := r.seq == a.sends && !ok
+		if granted || firstForLatest {
 			chosen = r
 			ok = true
 		}
@@ -350,18 +415,21 @@ func (a *attempt) collect(all []response) (chosen response, ok bool) {
 	return chosen, ok
 }
 
+// handleResponse reports r to the session keeper, and returns nil if it leads to a held lease.
 func (a *attempt) handleResponse(s leases.Session, r response, inTime bool) error {
 	if !isDefinite(r.err) && a.stopped() {
 		return errWaitEnded // r.err only reports the cancellation
 	}
+
 	a.lease.sessions.onResponse(s, r.err, inTime)
-	switch {
-	case r.err == nil:
-		return a.granted(r.grant)
-	case errors.Is(r.err, leases.ErrNotHeld):
+
+	if errors.Is(r.err, leases.ErrNotHeld) { // this attempt can no longer be granted
 		return fmt.Errorf("%w: %w", errAttemptFailed, r.err)
 	}
-	return r.err
+	if r.err != nil {
+		return r.err
+	}
+	return a.granted(r.grant)
 }
 
 // noteGrace records when the grace period ends and returns the backoff limit for the next retry.
@@ -380,6 +448,7 @@ func (a *attempt) noteLimit(err error) {
 	if atLimit(a.lastErr) {
 		return
 	}
+
 	a.lease.client.log.Warn("waiting at a limit", "lease", a.lease.Name(), "err", err)
 	if a.onLimit != nil {
 		a.onLimit(err)
@@ -418,24 +487,28 @@ func (a *attempt) granted(g leases.Grant) error {
 		l.unresolved = a.unresolved > 0
 		l.acquiredAt = g.AcquiredAt
 		l.proof = g.Proof
-		v := h.Granted(g, now)
+
+		action := h.Granted(g, now)
 		l.client.registerGrant(l, h.Ref())
-		switch v {
-		case holder.Extend:
+
+		switch action {
+		case holder.Extend: // the lease is held
 			l.client.renewer.add(l, h.SentAt().Add(l.renewDelay()))
-		case holder.Send:
+		case holder.Send: // the grant was queued or slow, so too little of its TTL may be left (S45)
 			l.client.renewer.add(l, now)
 		}
-		return v
+		return action
 	})
 
 	for {
-		switch stage, reason := l.stage(); stage {
+		stage, reason := l.stage()
+		switch stage {
 		case holder.Held:
 			return nil
 		case holder.Ended:
 			return fmt.Errorf("%w: grant was not confirmed: %w", errAttemptFailed, reason)
 		}
+
 		if a.stopped() || !a.wait() {
 			return errWaitEnded
 		}

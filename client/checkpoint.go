@@ -16,6 +16,15 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
+// The members replicate checkpoints among themselves, without Raft, so a key can have several
+// versions. The winner is the one with the highest token and, within a token, the highest sequence
+// number N. A write names the versions that it has seen, and replaces only those. It is confirmed
+// once enough members have it, and a read is complete if it has heard from enough members to see
+// every confirmed write.
+//
+// A Checkpoint keeps the view from its last read or write, which supplies the seen versions and the
+// next N. See docs/design/state-replication.md.
+
 // Checkpoint stores a job's progress so that the next lease holder can resume from it. It is one
 // value, identified by the lease name and a key. Each Put replaces the previous value. Concurrent
 // versions, such as one written across a partition, stay in View().Others until they are resolved.
@@ -26,7 +35,7 @@ type Checkpoint struct {
 	key     checkpoints.Key
 	token   tokens.Token
 	proof   leases.Proof
-	writer  checkpoints.Writer
+	writer  checkpoints.Writer // random; with N, it identifies a write across retries
 	options checkpointOptions
 
 	mu        sync.Mutex // guards the fields below; held during reads and writes
@@ -46,7 +55,7 @@ type checkpointOptions struct {
 	key             string
 	confirm         peers.Confirmation
 	allowIncomplete bool
-	soleWriter      bool
+	soleWriter      bool // see clienthook.SoleWriter
 }
 
 // DefaultCheckpoint is the default checkpoint key.
@@ -56,27 +65,27 @@ const DefaultCheckpoint = "checkpoint"
 func WithKey(key string) CheckpointOption { return func(o *checkpointOptions) { o.key = key } }
 
 // WithConfirmation sets which members must store a value before Put returns. The default is
-// peers.Auto. Use peers.TwoSites to fail instead of saving at one site while the other is down.
+// [peers.Auto]. Use [peers.TwoSites] to fail instead of saving at one site while the other is down.
 func WithConfirmation(c peers.Confirmation) CheckpointOption {
 	return func(o *checkpointOptions) { o.confirm = c }
 }
 
 // WithAnyRead accepts an incomplete read if no complete read succeeds before the context ends. The
 // result may miss confirmed writes; see Complete. Such a read uses up its context, so give Put a
-// separate one. It also accepts a read that would fail with checkpoints.ErrStateLost.
+// separate one. It also accepts a read that would fail with [checkpoints.ErrStateLost].
 //
 // If a missed write with the same token could outrank it, the next write first waits for a read that
-// rules this out. It does not wait with peers.Local.
+// rules this out. It does not wait with [peers.Local].
 func WithAnyRead() CheckpointOption { return func(o *checkpointOptions) { o.allowIncomplete = true } }
 
-// Checkpoint opens and reads the checkpoint of a held lease. The read is complete: it reflects
-// every confirmed write. See Checkpoint.Read for errors.
+// Checkpoint opens and reads the checkpoint of a held lease. The read is complete: it reflects every
+// confirmed write. See [Checkpoint.Read] for errors.
 func (c *Client) Checkpoint(ctx context.Context, l *Lease, opts ...CheckpointOption) (*Checkpoint, error) {
 	return c.CheckpointOf(ctx, l.Name(), l.Token(), l.Proof(), opts...)
 }
 
 // CheckpointOf is like Checkpoint for a lease held by another process, such as this one's parent.
-// Writes need that process's Lease.Proof, which coordd run passes in COORDD_PROOF.
+// Writes need that process's [Lease.Proof], which coordd run passes in COORDD_PROOF.
 func (c *Client) CheckpointOf(
 	ctx context.Context, lease string, token tokens.Token, proof leases.Proof, opts ...CheckpointOption,
 ) (*Checkpoint, error) {
@@ -121,45 +130,66 @@ func (c *Client) Checkpoints() (checkpoints.Backend, error) {
 	return b.Checkpoints(), nil
 }
 
-// Read reloads the checkpoint, retrying until the read is complete or ctx ends. The error then
-// wraps ctx's cause and the last failure, such as checkpoints.ErrIncomplete with the missing
-// members. Read also returns checkpoints.ErrStateLost, leases.ErrClosed, or leases.ErrInvalid if
-// the stored positions are malformed.
+// Read reloads the checkpoint, retrying until the read is complete or ctx ends. The error then wraps
+// ctx's cause and the last failure, such as [checkpoints.ErrIncomplete] with the missing members.
+// Read also returns [checkpoints.ErrStateLost], [leases.ErrClosed], or [leases.ErrInvalid] if the
+// stored positions are malformed.
 func (c *Checkpoint) Read(ctx context.Context) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	var found checkpoints.ReadResult
-	_, err := withRetry(ctx, c.client, fmt.Sprintf("read checkpoint %q of lease %q", c.key.Name, c.key.Lease),
-		func(try context.Context) (struct{}, error) {
-			f, err := c.backend.Get(try, c.key, checkpoints.ReadRequest{Complete: true, Seen: c.view.Context})
-			if err != nil {
-				return struct{}{}, err
-			}
-			if f.Orders(c.token) || !found.Orders(c.token) { // a last, short try may not reach the arbiter
-				found = f
-			}
-			return struct{}{}, f.Err()
-		})
-	if c.options.allowIncomplete && (found.Lost || !isPermanent(err)) && found.View.Key == c.key {
-		err = nil
-	}
-	if err != nil {
+
+	found, err := c.fetch(ctx)
+	if err != nil && !c.acceptsIncomplete(found, err) {
 		return err
 	}
 
-	n := c.view.N // sequence numbers are per token
-	if w := found.View.Winner; w == nil || w.Value.Token == c.token || !found.Complete {
+	// Sequence numbers are per token, so ignore those of a winner that is known to have another one.
+	n := c.view.N
+	winner := found.View.Winner
+	otherToken := found.Complete && winner != nil && winner.Value.Token != c.token
+	if !otherToken {
 		n = max(n, found.View.N)
 	}
 
-	c.view, c.complete, c.ordered = found.View, found.Complete, found.Orders(c.token)
+	c.view = found.View
 	c.view.N = n
+	c.complete = found.Complete
+	c.ordered = found.Orders(c.token)
 	c.noteArbiter(found.Missing)
 	return c.decodeWinner()
 }
 
+// fetch retries until a read is complete. With an error, it returns the most useful incomplete read,
+// or the zero value if there was none. The caller must hold mu.
+func (c *Checkpoint) fetch(ctx context.Context) (checkpoints.ReadResult, error) {
+	var best checkpoints.ReadResult
+
+	op := fmt.Sprintf("read checkpoint %q of lease %q", c.key.Name, c.key.Lease)
+	_, err := withRetry(ctx, c.client, op, func(try context.Context) (struct{}, error) {
+		result, err := c.backend.Get(try, c.key, checkpoints.ReadRequest{Complete: true, Seen: c.view.Context})
+		if err != nil {
+			return struct{}{}, err
+		}
+
+		// Prefer the latest result, unless only an earlier one lets the next write go ahead without another
+		// read. That happens if a last, short try does not reach the arbiter.
+		if result.Orders(c.token) || !best.Orders(c.token) {
+			best = result
+		}
+		return struct{}{}, result.Err()
+	})
+	return best, err
+}
+
+// acceptsIncomplete reports whether WithAnyRead lets Read use what fetch returned with an error.
+func (c *Checkpoint) acceptsIncomplete(found checkpoints.ReadResult, err error) bool {
+	responded := found.View.Key == c.key
+	tolerable := found.Lost || !isPermanent(err)
+	return c.options.allowIncomplete && responded && tolerable
+}
+
 // Complete reports whether the last read reflected every confirmed write. It can be false only with
-// WithAnyRead.
+// [WithAnyRead].
 func (c *Checkpoint) Complete() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -175,8 +205,8 @@ func (c *Checkpoint) OneSite() bool {
 }
 
 // WithoutArbiter reports whether the last read or write went ahead although the arbiter did not
-// respond. That needs WithAnyRead or peers.Local. If members lose their disks, an older value may then
-// be read without checkpoints.ErrStateLost.
+// respond. That needs [WithAnyRead] or [peers.Local]. If members lose their disks, an older value may
+// then be read without [checkpoints.ErrStateLost].
 func (c *Checkpoint) WithoutArbiter() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -195,16 +225,19 @@ func (c *Checkpoint) noteArbiter(missing []string) {
 
 // decodeWinner updates data and positions from the winning version. The caller must hold mu.
 func (c *Checkpoint) decodeWinner() (err error) {
-	c.data = nil
-	c.positions = nil
-	if w := c.view.Winner; w != nil && !w.Value.Deleted {
-		c.data, c.positions, err = SplitValue(w.Value.Data)
+	winner := c.view.Winner
+	if winner == nil || winner.Value.Deleted {
+		c.data = nil
+		c.positions = nil
+		return nil
 	}
+
+	c.data, c.positions, err = SplitValue(winner.Value.Data)
 	return err
 }
 
 // View returns the versions known after the last read or write. Decode their values with
-// SplitValue.
+// [SplitValue].
 func (c *Checkpoint) View() checkpoints.View {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -222,11 +255,12 @@ func (c *Checkpoint) Data() []byte {
 // across nodes until it gets a response or ctx ends, and also while the arbiter is needed but does not
 // respond. Retries are idempotent.
 //
-// Put returns checkpoints.ErrStale if the lease has a newer holder, peers.ErrUnconfirmed if the
-// value was stored but not confirmed, leases.ErrInvalid or leases.ErrExhausted. If ctx ends, the
-// error wraps its cause and the last failure, and the outcome is unknown. A rejection applies only
-// to the last try: an earlier try whose response was lost may have been stored. After an incomplete
-// read, the last failure can be checkpoints.ErrIncomplete, and nothing was stored; see WithAnyRead.
+// Put returns [checkpoints.ErrStale] if the lease has a newer holder, [peers.ErrUnconfirmed] if the
+// value was stored but not confirmed, [leases.ErrInvalid] or [leases.ErrExhausted]. If ctx ends, the
+// error wraps its cause and the last failure, and the outcome is unknown. A rejection applies only to
+// the last try: an earlier try whose response was lost may have been stored. After an incomplete
+// read, the last failure can be [checkpoints.ErrIncomplete], and nothing was stored; see
+// [WithAnyRead].
 func (c *Checkpoint) Put(ctx context.Context, data []byte) error { return c.PutWith(ctx, data, nil) }
 
 // Delete removes the checkpoint. It returns the same errors as Put.
@@ -239,15 +273,17 @@ func (c *Checkpoint) Delete(ctx context.Context) error {
 func (c *Checkpoint) Take(ctx context.Context, version vclock.Dot) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	i := slices.IndexFunc(c.view.Others, func(o checkpoints.Version) bool { return o.Dot == version })
 	if i < 0 {
 		return &leases.InvalidError{Field: "version", Value: version.String(), Want: "one of the checkpoint's siblings"}
 	}
 
 	taken := c.view.Others[i].Value
-	saved, err := c.save(ctx, checkpoints.Value{Deleted: taken.Deleted, Data: taken.Data},
-		c.view.Context.Union(vclock.Dots(version)))
+	seen := c.view.Context.Union(vclock.Dots(version))
+	saved, err := c.save(ctx, checkpoints.Value{Deleted: taken.Deleted, Data: taken.Data}, seen)
 	if saved {
+		// Callers of View share the old slice.
 		c.view.Others = slices.Delete(slices.Clone(c.view.Others), i, i+1)
 	}
 	return err
@@ -256,6 +292,7 @@ func (c *Checkpoint) Take(ctx context.Context, version vclock.Dot) error {
 func (c *Checkpoint) put(ctx context.Context, value checkpoints.Value) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	_, err := c.save(ctx, value, c.view.Context)
 	return err
 }
@@ -269,17 +306,22 @@ func (c *Checkpoint) awaitOrder(ctx context.Context) error {
 
 	op := fmt.Sprintf("find the latest write to checkpoint %q of lease %q", c.key.Name, c.key.Lease)
 	n, err := withRetry(ctx, c.client, op, func(try context.Context) (uint64, error) {
-		f, err := c.backend.Get(try, c.key, checkpoints.ReadRequest{Complete: true})
-		if err == nil && !f.Orders(c.token) {
-			err = f.Err()
+		result, err := c.backend.Get(try, c.key, checkpoints.ReadRequest{Complete: true})
+		if err != nil {
+			return 0, err
 		}
-		return f.View.N, err
+		if !result.Orders(c.token) {
+			return result.View.N, result.Err()
+		}
+		return result.View.N, nil
 	})
-	if err == nil {
-		c.view.N = max(c.view.N, n)
-		c.ordered = true
+	if err != nil {
+		return err
 	}
-	return err
+
+	c.view.N = max(c.view.N, n)
+	c.ordered = true
+	return nil
 }
 
 // save replaces the versions in seen with value, and reports whether it is known to be stored. The
@@ -289,26 +331,34 @@ func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 		return false, err
 	}
 
+	// The number is used up even if the write fails, because it may still arrive.
 	c.view.N++
 	value.Token = c.token
 	value.Writer = c.writer
 	value.N = c.view.N
-	p := checkpoints.Put{
-		Key: c.key, Token: c.token, Proof: c.proof, Writer: c.writer, N: value.N, Delete: value.Deleted,
-		Data: value.Data, Context: seen,
+
+	req := checkpoints.Put{
+		Key:     c.key,
+		Token:   c.token,
+		Proof:   c.proof,
+		Writer:  c.writer,
+		N:       value.N,
+		Delete:  value.Deleted,
+		Data:    value.Data,
+		Context: seen,
 	}
 	if c.view.Winner != nil {
-		p.Read = c.view.Winner.Value.Token
+		req.Read = c.view.Winner.Value.Token
 	}
 
-	receipt, err := withRetry(ctx, c.client, fmt.Sprintf("put checkpoint %q of lease %q", c.key.Name, c.key.Lease),
-		func(try context.Context) (peers.Receipt, error) {
-			return c.backend.Put(try, p, c.options.confirm)
-		})
+	op := fmt.Sprintf("put checkpoint %q of lease %q", c.key.Name, c.key.Lease)
+	receipt, err := withRetry(ctx, c.client, op, func(try context.Context) (peers.Receipt, error) {
+		return c.backend.Put(try, req, c.options.confirm)
+	})
 
-	var stored *peers.UnconfirmedError
-	if errors.As(err, &stored) {
-		receipt = stored.Receipt
+	// An unconfirmed write is stored, so the view must include it although the caller gets the error.
+	if unconfirmed, ok := errors.AsType[*peers.UnconfirmedError](err); ok {
+		receipt = unconfirmed.Receipt
 	}
 	if receipt.Dot.IsZero() {
 		return false, err
@@ -320,12 +370,13 @@ func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 			"missing", receipt.Missing)
 	}
 
-	c.view.Context = receipt.Context
 	c.oneSite = oneSite
 	if err == nil {
 		c.noteArbiter(receipt.Missing)
 	}
 
+	c.view.Context = receipt.Context
 	c.view.Winner = &checkpoints.Version{Dot: receipt.Dot, Value: value}
-	return true, cmp.Or(err, c.decodeWinner())
+	decodeErr := c.decodeWinner()
+	return true, cmp.Or(err, decodeErr)
 }

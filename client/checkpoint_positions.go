@@ -12,7 +12,10 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// A value with topic positions starts with a readable header line, followed by the raw data:
+// A job that consumes topics must save its results and its position in each topic together, or a
+// crash would make it skip or repeat messages. The cluster stores a checkpoint as plain bytes, so the
+// client puts both into one value. Such a value starts with a readable header line, followed by the
+// raw data:
 //
 //	coordd-positions/1 {"topic":<position>,...}
 const (
@@ -37,21 +40,30 @@ func (c *Checkpoint) Positions() map[string]Position {
 	return maps.Clone(c.positions)
 }
 
-// SplitValue splits a stored value, as found in View, into its data and positions. The positions
-// are nil if none were saved. It returns leases.ErrInvalid for a malformed or unsupported header.
+// SplitValue splits a stored value, as found in View, into its data and positions. The positions are
+// nil if none were saved. It returns [leases.ErrInvalid] for a malformed or unsupported header.
 func SplitValue(value []byte) (data []byte, positions map[string]Position, err error) {
 	rest, hasHeader := bytes.CutPrefix(value, []byte(envelope))
 	if !hasHeader {
 		return value, nil, nil
 	}
+
 	line, data, terminated := bytes.Cut(rest, []byte("\n"))
 	version, text, _ := strings.Cut(string(line), " ")
-	if err = json.Unmarshal([]byte(text), &positions); err != nil || !terminated || version != envelopeVersion ||
-		positions == nil {
-		return nil, nil, leases.Invalidf("positions", string(value[:min(len(value), 60)]),
-			"a header line of \"%s%s\", a space and a JSON object of positions (%v)", envelope, envelopeVersion, err)
+	if err := json.Unmarshal([]byte(text), &positions); err != nil {
+		return nil, nil, headerError(value, err)
+	}
+	if !terminated || version != envelopeVersion || positions == nil {
+		return nil, nil, headerError(value, nil)
 	}
 	return data, positions, nil
+}
+
+// headerError describes a value with a bad header. jsonErr is nil if the JSON itself was valid.
+func headerError(value []byte, jsonErr error) error {
+	const maxQuoted = 60 // bytes
+	return leases.Invalidf("positions", string(value[:min(len(value), maxQuoted)]),
+		"a header line of \"%s%s\", a space and a JSON object of positions (%v)", envelope, envelopeVersion, jsonErr)
 }
 
 // joinValue is the inverse of SplitValue. Data that starts like a header always gets a real one.
@@ -60,8 +72,9 @@ func joinValue(data []byte, positions map[string]Position) ([]byte, error) {
 		return bytes.Clone(data), nil
 	}
 	if positions == nil {
-		positions = map[string]Position{}
+		positions = map[string]Position{} // nil would be encoded as null
 	}
+
 	text, err := json.Marshal(positions)
 	if err != nil {
 		return nil, leases.Invalidf("positions", len(positions), "valid topic positions (%v)", err)

@@ -1,30 +1,3 @@
-// Package client acquires leases from a coordd cluster or an embedded node, renews them in the
-// background, and cancels a context when one ends.
-//
-//	c, err := client.Dial([]string{"127.0.0.1:7420"})
-//	...
-//	defer c.Close(ctx)
-//	err = c.Run(ctx, "nightly-report", func(ctx context.Context) error {
-//		lease, _ := client.FromContext(ctx)
-//		return report(ctx, lease.Token()) // ctx ends when the lease does
-//	})
-//
-// The client times each lease on its own clock, starting before it sends the request, so the lease
-// ends on time even without a network. Timeouts and broken connections do not end a lease: the
-// client retries at another node, and reclaims the lease after a takeover. A process can still
-// pause between checking its lease and writing. Pass the fencing token to your data store so that
-// it can reject such writes.
-//
-// A name such as "@jobs/42" is delegated: one member grants all names in "@jobs" from its own
-// memory, without replication. That takes microseconds, but the leases end if that member crashes.
-//
-// DialConfig connects with a file from coordd init, or the variables of the coordd command.
-// Cron runs a function on a schedule, and RunOnce runs one once per key, such as a date.
-// Elect runs a leader election. Get, List, Queue and Watch inspect the leases of all clients.
-// Checkpoint saves a job's progress, and Publish and Subscribe exchange messages between workers.
-//
-// Errors are defined in packages leases, checkpoints and peers. Runnable examples are in the
-// examples/goclient directory of the repository.
 package client
 
 import (
@@ -48,16 +21,25 @@ import (
 	"github.com/coordd/coordd/transport"
 )
 
+// A Client keeps a session to the node that grants leases (see sessionKeeper), and tracks its leases so
+// that the node's notifications and Close can find them. A lease is active from before its first
+// request until it has settled, which means that the client has no more requests to send for it. That
+// can be well after it has ended for the application, because a release may need retries.
+//
+// The client stops in two steps. Close first cancels callsCtx, which ends the application's calls,
+// while renewals and releases go on. When those are done, shutdown cancels ctx.
+
 // DefaultAddr is where a member, or coordd dev, listens by default.
 const DefaultAddr = "127.0.0.1:7420"
 
-// Client acquires and renews leases. It is safe for concurrent use.
+// Client acquires and renews leases. It is safe for concurrent use, and one is enough for a process.
+// Create it with [Dial], [DialConfig] or [New], and call [Client.Close] when the work has stopped.
 type Client struct {
 	clock    clock.Clock
 	log      *slog.Logger
 	flushLog func(context.Context)
 	owner    leases.Owner
-	session  leases.ID
+	session  leases.ID // identifies this client in all of its sessions
 
 	warnedTTL atomic.Bool // a short TTL has been logged
 
@@ -78,10 +60,10 @@ type Client struct {
 
 	// mu guards the fields below. Lock order: Lease.mu, then mu.
 	mu      sync.Mutex
-	closing bool
-	stopped bool
+	closing bool                      // Close has been called, so no lease or job may be added
+	stopped bool                      // shutdown has begun, so no goroutine may start
 	active  map[leases.ID]*Lease      // unsettled leases by attempt ID
-	granted map[leases.Ref]*Lease     // those that have a token
+	granted map[leases.Ref]*Lease     // the active leases that have a token
 	ttls    map[time.Duration]int     // number of active leases by TTL
 	domains map[string]*sessionKeeper // for delegated names
 
@@ -95,14 +77,20 @@ type Client struct {
 // Dial returns a client for the cluster at addrs. One reachable member or TCP load balancer is
 // enough, and the client discovers the other members. Dial does no I/O, so connection errors appear
 // on first use. The caller must Close the client. If addrs leads to two clusters, acquires fail with
-// leases.ErrInvalid; see WithClusterID.
+// [leases.ErrInvalid]; see [WithClusterID].
 //
-// It returns leases.ErrInvalid if addrs is empty or contains a malformed address.
+// It returns [leases.ErrInvalid] if addrs is empty or contains a malformed address.
 func Dial(addrs []string, opts ...Option) (*Client, error) {
-	o := newOptions(append([]Option{WithLogger(slog.New(warnings{slog.Default().Handler()}))}, opts...))
+	defaultLogger := slog.New(warnings{slog.Default().Handler()})
+	o := newOptions(append([]Option{WithLogger(defaultLogger)}, opts...))
+
 	conn, err := transport.Dial(transport.DialConfig{
-		Addrs: addrs, Cluster: cmp.Or(o.cluster, jobcluster.Lookup(addrs)),
-		TLS: o.tls, Network: o.network, Log: o.logger, NewClient: true,
+		Addrs:     addrs,
+		Cluster:   cmp.Or(o.cluster, jobcluster.Lookup(addrs)),
+		TLS:       o.tls,
+		Network:   o.network,
+		Log:       o.logger,
+		NewClient: true,
 	})
 	if err != nil {
 		return nil, err
@@ -150,6 +138,7 @@ func newClient(b leases.Backend, o options) *Client {
 func (c *Client) Info(ctx context.Context) (leases.Info, error) {
 	ctx, cancel := mergeCancel(ctx, c.callsCtx)
 	defer cancel()
+
 	s, err := c.sessions.get(ctx)
 	if err != nil {
 		if ctx.Err() != nil {
@@ -164,13 +153,18 @@ func (c *Client) Info(ctx context.Context) (leases.Info, error) {
 func mergeCancel(ctx, other context.Context) (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(other, func() { cancel(context.Cause(other)) })
-	return ctx, func() { stop(); cancel(nil) }
+
+	return ctx, func() {
+		stop()
+		cancel(nil)
+	}
 }
 
 // spawn runs f in a goroutine that Close waits for. It returns false if the client has stopped.
 func (c *Client) spawn(f func()) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.stopped {
 		return false
 	}
@@ -185,13 +179,16 @@ func (c *Client) finalize(l *Lease, r request, done func(error)) {
 	c.finalizeAsync(l, r, done, leases.AddDrift(l.req.TTL), 0)
 }
 
-// finalizeAsync retries r for up to d. tries is the number of tries already made.
-func (c *Client) finalizeAsync(l *Lease, r request, done func(error), d time.Duration, tries int) {
-	if !c.spawn(func() {
-		ctx, cancel := withTimeout(c.ctx, d)
+// finalizeAsync is finalize with a time limit, and with the number of tries that were already made. If
+// the client has stopped, it settles l and does not call done.
+func (c *Client) finalizeAsync(l *Lease, r request, done func(error), limit time.Duration, tries int) {
+	started := c.spawn(func() {
+		ctx, cancel := withTimeout(c.ctx, limit)
 		defer cancel()
+
 		done(l.sessions.callUntilFinal(ctx, requestTimeout(l.req.TTL), r, tries))
-	}) {
+	})
+	if !started {
 		c.settle(l, errClosed)
 	}
 }
@@ -200,15 +197,17 @@ func (c *Client) finalizeAsync(l *Lease, r request, done func(error), d time.Dur
 func (c *Client) register(l *Lease) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.closing {
 		return errClosed
 	}
+
 	l.sessions = c.sessionsFor(leases.DomainOf(l.req.Name))
 	c.activate(l)
 	return nil
 }
 
-// activate requires mu to be held.
+// activate adds l to the active leases, until settle removes it. The caller must hold mu.
 func (c *Client) activate(l *Lease) {
 	c.active[l.req.Attempt] = l
 	c.ttls[l.req.TTL]++
@@ -219,26 +218,32 @@ func (c *Client) activate(l *Lease) {
 func (c *Client) registerGrant(l *Lease, ref leases.Ref) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if !l.settled {
-		l.ref, c.granted[ref] = ref, l
+		l.ref = ref
+		c.granted[ref] = l
 	}
 }
 
-// sessionsFor returns the session keeper for a domain. The caller must hold mu.
+// sessionsFor returns the session keeper for a domain, or for replicated names if domain is empty. The
+// caller must hold mu.
 func (c *Client) sessionsFor(domain string) *sessionKeeper {
 	if domain == "" {
 		return c.sessions
 	}
-
-	k := c.domains[domain]
-	if k == nil {
-		// A delegate ends its sessions when it releases an idle domain.
-		maps.DeleteFunc(c.domains, func(_ string, k *sessionKeeper) bool {
-			return k.leases == 0 && k.idle() && k.closeDirect(true)
-		})
-		k = newSessionKeeper(c, domain)
-		c.domains[domain] = k
+	if k := c.domains[domain]; k != nil {
+		return k
 	}
+
+	// Drop the unused keepers, so that the map does not grow with every domain ever used. They do become
+	// idle, because a delegate ends its sessions when it releases an idle domain.
+	maps.DeleteFunc(c.domains, func(_ string, k *sessionKeeper) bool {
+		unused := k.leases == 0 && k.idle()
+		return unused && k.closeDirect(true)
+	})
+
+	k := newSessionKeeper(c, domain)
+	c.domains[domain] = k
 	return k
 }
 
@@ -246,6 +251,7 @@ func (c *Client) sessionsFor(domain string) *sessionKeeper {
 func (c *Client) settle(l *Lease, outcome error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if l.settled {
 		return
 	}
@@ -276,6 +282,7 @@ func (c *Client) handleEvent(e leases.Event) {
 		c.mu.Lock()
 		l := c.active[e.Attempt]
 		c.mu.Unlock()
+
 		if l != nil {
 			l.post(func(in *inbox) {
 				in.position = e.Position
@@ -295,12 +302,15 @@ func (c *Client) handleEvent(e leases.Event) {
 
 // notify passes a server notification to the holder of ref, if this client has one.
 func (c *Client) notify(ref leases.Ref, err error, event func(*holder.Holder, error, clock.Instant) holder.Action) {
+	// A lease from the direct path is not in c.granted until it is tracked.
 	if k, ok := c.direct.Load(leases.DomainOf(ref.Name)); ok {
 		k.(*sessionKeeper).direct.trackAll()
 	}
+
 	c.mu.Lock()
 	l := c.granted[ref]
 	c.mu.Unlock()
+
 	if l != nil {
 		l.step(func(h *holder.Holder, now clock.Instant) holder.Action { return event(h, err, now) })
 	}
@@ -317,6 +327,7 @@ func (c *Client) activeLeases() []*Lease {
 func (c *Client) shortestTimeout() time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	d := maxRequestTimeout
 	for ttl := range c.ttls {
 		d = min(d, requestTimeout(ttl))

@@ -16,12 +16,12 @@ import (
 const closeTimeout = 10 * time.Second
 
 // Close releases the client's leases and shuts it down. It cancels pending calls and all lease
-// contexts with leases.ErrClosed.
+// contexts with [leases.ErrClosed].
 //
-// A lease from Acquire or TryAcquire is released at once, so stop its work first, or acquire it
-// with WithManualRelease. A lease under Run or Elect is renewed until the function or loop body
-// returns, and released then. The same holds for a run of Cron, which Close interrupts. To let that
-// run finish, first cancel the context of Cron and wait for it to return.
+// A lease from Acquire or TryAcquire is released at once, so stop its work first, or acquire it with
+// [WithManualRelease]. A lease under Run or Elect is renewed until the function or loop body returns,
+// and released then. The same holds for a run of Cron, which Close interrupts. To let that run
+// finish, first cancel the context of Cron and wait for it to return.
 //
 // Close waits for the releases until ctx ends, or for 10s if ctx has no deadline. It starts none if
 // ctx has already ended. The error lists up to ten remaining leases and wraps the cause of the
@@ -36,6 +36,7 @@ func (c *Client) Close(ctx context.Context) error {
 	c.closing = true
 	domains := slices.Collect(maps.Values(c.domains))
 	c.mu.Unlock()
+
 	if !first {
 		select {
 		case <-c.closed:
@@ -45,19 +46,22 @@ func (c *Client) Close(ctx context.Context) error {
 		}
 	}
 	defer close(c.closed)
+
 	if _, ok := ctx.Deadline(); !ok {
+		cause := fmt.Errorf("%w after %v", context.DeadlineExceeded, closeTimeout)
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeoutCause(ctx, closeTimeout,
-			fmt.Errorf("%w after %v", context.DeadlineExceeded, closeTimeout))
+		ctx, cancel = context.WithTimeoutCause(ctx, closeTimeout, cause)
 		defer cancel()
 	}
 
+	// End the application's calls. Leases from the direct path become active only when they are tracked.
 	c.cancelCalls(errClosed)
 	for _, k := range domains {
 		k.closeDirect(false)
 		k.direct.trackAll()
 	}
 
+	// Tell all work to stop, and release the leases that nobody else will.
 	all := c.activeLeases() // register rejects new leases from now on
 	for _, l := range all {
 		l.notifyClosing()
@@ -67,9 +71,12 @@ func (c *Client) Close(ctx context.Context) error {
 	}
 
 	c.closeErr = drain(ctx, all)
+
+	// Work that is still running keeps its lease, or it could overlap with the next holder's.
 	if slices.ContainsFunc(all, (*Lease).inUse) {
 		go func() {
-			_ = drain(context.Background(), slices.DeleteFunc(all, func(l *Lease) bool { return !l.forWork }))
+			working := slices.DeleteFunc(all, func(l *Lease) bool { return !l.forWork })
+			_ = drain(context.Background(), working)
 			c.shutdown()
 		}()
 	} else {
@@ -84,6 +91,7 @@ func (c *Client) Close(ctx context.Context) error {
 func (l *Lease) notifyClosing() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	l.end(errClosed)
 	signal(l.wake)
 }
@@ -97,7 +105,8 @@ func (l *Lease) inUse() bool {
 // maxListedLeases limits the size of Close's error, since a client may hold many thousands of leases.
 const maxListedLeases = 10
 
-// drain waits until the leases have settled or ctx ends.
+// drain waits until the leases have settled, which means that the client has no more requests to send
+// for them, or until ctx ends. Its error lists those that have not.
 func drain(ctx context.Context, all []*Lease) error {
 	var unsettled error
 	count := 0
@@ -135,11 +144,13 @@ func (l *Lease) unsettledError() error {
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
+	reserved := l.holder.Stage() == holder.Held || l.holder.NeedsRelease()
 	reason := "no response to its release"
 	switch {
-	case (l.holder.Stage() == holder.Held || l.holder.NeedsRelease()) && !l.releasing:
+	case reserved && !l.releasing:
 		reason = "the application has not released it"
-	case l.holder.Deadline() == 0:
+	case !l.wasHeld():
 		reason = "no response to its withdrawal"
 	}
 	return fmt.Errorf("lease %q (token %v) expires within %v: %s",
@@ -155,6 +166,7 @@ func (c *Client) shutdown() {
 	c.mu.Lock()
 	c.stopped = true
 	c.mu.Unlock()
+
 	c.stop(errClosed)
 	c.running.Wait()
 	c.deadlines.stop()

@@ -14,13 +14,14 @@ import (
 	"github.com/coordd/coordd/transport"
 )
 
-// DialConfig is Dial with the settings that the coordd command uses. It reads a client's file, such as one from
-// coordd init. If file is empty, it reads the one in COORDD_CONFIG, if any.
+// DialConfig is Dial with the settings that the coordd command uses. It reads a client's file, such
+// as one from coordd init. If file is empty, it reads the one in COORDD_CONFIG, if any.
 //
 // The variables COORDD_ADDR, COORDD_CLUSTER_ID, COORDD_SITE, COORDD_CA, COORDD_CERT, COORDD_KEY and
-// COORDD_AUTH_TOKEN_FILE override the file, and opts override both. The default is DefaultAddr without TLS.
+// COORDD_AUTH_TOKEN_FILE override the file, and opts override both. The default is [DefaultAddr]
+// without TLS.
 //
-// It returns leases.ErrInvalid if a setting or a file is unusable.
+// It returns [leases.ErrInvalid] if a setting or a file is unusable.
 func DialConfig(file string, opts ...Option) (*Client, error) {
 	s, err := loadSettings(cmp.Or(file, os.Getenv("COORDD_CONFIG")))
 	if err != nil {
@@ -34,7 +35,8 @@ func DialConfig(file string, opts ...Option) (*Client, error) {
 
 	var cluster leases.ID
 	if id := s["cluster-id"]; id != "" {
-		if cluster, err = leases.ParseID(id); err != nil || cluster.IsZero() {
+		cluster, err = leases.ParseID(id)
+		if err != nil || cluster.IsZero() {
 			return nil, leases.Invalidf("cluster-id", id, "32 hexadecimal digits that are not all zero")
 		}
 	}
@@ -51,6 +53,8 @@ func DialConfig(file string, opts ...Option) (*Client, error) {
 // settings holds a value for each of configfile.ClientKeys.
 type settings map[string]string
 
+// loadSettings reads the environment, and then the keys of file that it does not override. file may
+// be empty.
 func loadSettings(file string) (settings, error) {
 	s := settings{}
 	for _, key := range configfile.ClientKeys {
@@ -75,18 +79,26 @@ func loadSettings(file string) (settings, error) {
 	})
 }
 
-// tls returns nil for plaintext.
+// tls loads the credentials, which are a certificate or a token. It returns nil for plaintext.
 func (s settings) tls() (*transport.TLS, error) {
-	switch ca, cert, key, token := s["ca"], s["cert"], s["key"], s["auth-token-file"]; {
-	case ca+cert+key+token == "":
-		return nil, nil
-	case token == "":
+	ca := s["ca"]
+	cert := s["cert"]
+	key := s["key"]
+	tokenFile := s["auth-token-file"]
+	hasCert := cert != "" || key != ""
+
+	if tokenFile == "" {
+		if ca == "" && !hasCert {
+			return nil, nil
+		}
 		return transport.LoadTLS(cert, key, ca)
-	case cert+key != "":
-		return nil, errors.New("auth-token-file and cert or key are mutually exclusive; unset one")
-	case ca == "":
-		return nil, errors.New("auth-token-file requires ca, so that the token is sent only to members")
-	default:
-		return transport.LoadTokenTLS(token, ca)
 	}
+
+	if hasCert {
+		return nil, errors.New("auth-token-file and cert or key are mutually exclusive; unset one")
+	}
+	if ca == "" {
+		return nil, errors.New("auth-token-file requires ca, so that the token is sent only to members")
+	}
+	return transport.LoadTokenTLS(tokenFile, ca)
 }

@@ -13,7 +13,13 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
-// Attempt calls the function at most once. If the lease is lost before that, it queues again for the rest of a.Wait.
+// The scheduler decides which scheduled time to run, and names it with a key. This file makes one
+// attempt at that key: it acquires the job's lease, records the start in the cluster, calls the
+// application's function, records the result and releases the lease. The scheduler decides on retries
+// from the outcome.
+
+// Attempt calls the function at most once. If the lease is lost before that, it queues again for the
+// rest of a.Wait.
 func (w *cronWorker) Attempt(_ context.Context, a scheduler.Attempt) scheduler.Result {
 	wait, cancel := context.WithTimeout(w.stop, a.Wait)
 	defer cancel()
@@ -31,7 +37,8 @@ func (w *cronWorker) Attempt(_ context.Context, a scheduler.Attempt) scheduler.R
 
 // try is Attempt under one grant of the lease.
 func (w *cronWorker) try(wait context.Context, a scheduler.Attempt) scheduler.Result {
-	l, err := w.client.acquireForWork(wait, w.name, []LeaseOption{func(o *leaseOptions) { *o = w.options.lease }})
+	jobOptions := func(o *leaseOptions) { *o = w.options.lease }
+	l, err := w.client.acquireForWork(wait, w.name, []LeaseOption{jobOptions})
 	if errors.Is(err, leases.ErrHeld) && !w.Stopping() {
 		return scheduler.Result{Outcome: scheduler.Held, Err: err}
 	}
@@ -44,6 +51,7 @@ func (w *cronWorker) try(wait context.Context, a scheduler.Attempt) scheduler.Re
 		return scheduler.Result{Outcome: scheduler.NotStarted, Err: context.Canceled}
 	}
 
+	// After a long wait or a pause of this process, the scheduler must choose the key again.
 	if a.Expired() {
 		return scheduler.Result{Outcome: scheduler.Held}
 	}
@@ -62,11 +70,12 @@ func (w *cronWorker) try(wait context.Context, a scheduler.Attempt) scheduler.Re
 	return scheduler.Result{Outcome: scheduler.NotStarted, Run: run, Err: err}
 }
 
-// start records the start of an attempt. That request cannot be taken back, so it gets cronTimeout even if the wait is
-// nearly over or the worker stops.
+// start records the start of an attempt. That request cannot be taken back, so it gets cronTimeout
+// even if the wait is nearly over or the worker stops.
 func (w *cronWorker) start(
 	ctx context.Context, l *Lease, a scheduler.Attempt, wait time.Duration,
 ) (run runs.Run, started bool, err error) {
+	// The call ends with ctx, cronTimeout after the worker stops, or at its own timeout.
 	stopped, cancelStopped := outlast(w.stop, cronTimeout)
 	defer cancelStopped()
 	call, cancelCall := mergeCancel(ctx, stopped)
@@ -78,7 +87,7 @@ func (w *cronWorker) start(
 		return w.client.hidden().StartRun(ctx, l, a.Key, o)
 	})
 	if started {
-		err = cmp.Or(l.Err(), context.Cause(ctx))
+		err = stopCause(ctx, l) // the start may have taken long
 	}
 	if err != nil {
 		w.client.hidden().AbandonRun(ctx, l, a.Key, err)
@@ -96,28 +105,30 @@ func (w *cronWorker) execute(ctx context.Context, l *Lease, run CronRun) schedul
 		defer cancel()
 	}
 
-	err := w.invoke(ctx, "function", func() error { return w.work(ctx, run) })
+	workErr := w.invoke(ctx, "function", func() error { return w.work(ctx, run) })
 
 	// A call that the deadline has ended may return just before the context's timer fires.
 	if timeLeft(ctx) <= 0 {
 		<-ctx.Done()
 	}
 
+	// Find out whether the function was told to stop. Close ends its calls before it ends ctx.
 	leaseErr := l.Err()
-
-	// Close ends the function's calls before it ends ctx.
 	cause := cmp.Or(context.Cause(ctx), leaseErr, context.Cause(w.client.callsCtx))
+
+	// Close ends the lease's context, but keeps the lease itself until the work returns.
+	stillHeld := leaseErr == nil || l.inUse()
 
 	r := scheduler.Result{Run: run.Run}
 	switch {
-	case err == nil && (leaseErr == nil || l.inUse()): // Close ends the lease's context, but keeps the lease
+	case workErr == nil && stillHeld:
 		r.Outcome = scheduler.Completed
 		return w.record(l, r, runs.Result{})
 
 	case cause == nil:
 		r.Outcome = scheduler.Failed
-		r.Err = err
-		return w.record(l, r, runs.Result{Failed: true, Reason: errs.OneLine(err)})
+		r.Err = workErr
+		return w.record(l, r, runs.Result{Failed: true, Reason: errs.OneLine(workErr)})
 
 	case errors.Is(cause, errTimeLimit):
 		r.Outcome = scheduler.Interrupted
@@ -131,8 +142,8 @@ func (w *cronWorker) execute(ctx context.Context, l *Lease, run CronRun) schedul
 	return r
 }
 
-// record stores a result, and returns r with the effect of that. Without the record, the key would run again, so it
-// retries until the drain ends or the client closes, and then for finishTimeout.
+// record stores a result, and returns r with the effect of that. Without the record, the key would
+// run again, so it retries until the drain ends or the client closes, and then for finishTimeout.
 func (w *cronWorker) record(l *Lease, r scheduler.Result, result runs.Result) scheduler.Result {
 	ctx, cancel := outlast(w.abort, finishTimeout)
 	defer cancel()

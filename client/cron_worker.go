@@ -17,7 +17,13 @@ import (
 // cronTimeout limits the calls of a job that must not wait for the end of an outage.
 const cronTimeout = 15 * time.Second
 
-// cronWorker is the scheduler.Worker that calls a function.
+// cronWorker is one call of Client.Cron. A scheduler.Scheduler decides when the job runs, and the
+// worker does the rest: it calls the application's function (see cron_attempt.go) and its callbacks,
+// and tells the scheduler when to stop.
+//
+// It stops in two steps. When the caller's context ends, it starts no more runs, and drains: it lets
+// the current one finish. When the limit of WithDrain runs out, it interrupts that run. Close does
+// both at once.
 type cronWorker struct {
 	client   *Client
 	name     string
@@ -31,13 +37,14 @@ type cronWorker struct {
 
 	// Only the goroutine of Cron uses these.
 	accepted  bool // the cluster has recorded the schedule
-	connected bool
+	connected bool // Connect has reached a node and checked the TTL
 }
 
 // run schedules the job until ctx ends, the client closes or the cluster refuses the job.
 func (w *cronWorker) run(ctx context.Context, group *scheduler.Group) error {
 	stop, cancel := mergeCancel(ctx, w.client.callsCtx)
 	defer cancel()
+
 	drained, cancelDrained := outlast(ctx, w.options.drain)
 	defer cancelDrained()
 	abort, cancelAbort := mergeCancel(drained, w.client.callsCtx)
@@ -51,7 +58,8 @@ func (w *cronWorker) run(ctx context.Context, group *scheduler.Group) error {
 		w.warnf("%s", warning)
 	}
 
-	defer w.joinGroup(group)()
+	leave := w.joinGroup(group)
+	defer leave()
 
 	s := scheduler.New(group, w.schedulerConfig())
 	for failures := 0; ; failures++ {
@@ -61,11 +69,12 @@ func (w *cronWorker) run(ctx context.Context, group *scheduler.Group) error {
 			return err
 		case w.Stopping():
 			return errors.Join(errClosed, err)
-		case !w.accepted && !errors.Is(err, leases.ErrExhausted):
+		case !w.accepted && !errors.Is(err, leases.ErrExhausted): // refused from the start
 			return err
 		}
 
-		// The cluster is full, or its settings have changed. Nothing would restart the job after the repair.
+		// The cluster is full, or its settings have changed. Keep trying, because nothing else would restart
+		// the job once an operator has repaired that.
 		group.Block(w.name)
 		delay := retry.Exponential(failures, time.Second, time.Minute)
 		w.warnf("cron %s: not scheduled: %v; retrying in %v", w.name, err, delay)
@@ -73,7 +82,8 @@ func (w *cronWorker) run(ctx context.Context, group *scheduler.Group) error {
 	}
 }
 
-// joinGroup lists the job in the group's heartbeats, and as draining once the caller's context has ended.
+// joinGroup lists the job in the group's heartbeats, and as draining once the caller's context has
+// ended.
 func (w *cronWorker) joinGroup(group *scheduler.Group) (leave func()) {
 	group.Add(w.name, scheduler.Definition(w.schedule, w.options.policy, w.options.atMost))
 
@@ -129,8 +139,10 @@ func (w *cronWorker) schedulerConfig() scheduler.Config {
 	return cfg
 }
 
+// Stopping implements scheduler.Worker. It does not use w.stop, which may end a little later.
 func (w *cronWorker) Stopping() bool { return w.caller.Err() != nil || w.client.callsCtx.Err() != nil }
 
+// Wait implements scheduler.Worker. It calls f with a context that also ends when the worker stops.
 func (w *cronWorker) Wait(ctx context.Context, f func(context.Context)) {
 	ctx, cancel := mergeCancel(ctx, w.stop)
 	defer cancel()
@@ -138,11 +150,15 @@ func (w *cronWorker) Wait(ctx context.Context, f func(context.Context)) {
 	f(ctx)
 }
 
+// Call implements scheduler.Worker, in the same way as Wait.
 func (w *cronWorker) Call(ctx context.Context, f func(context.Context) error) (err error) {
 	w.Wait(ctx, func(ctx context.Context) { err = f(ctx) })
 	return err
 }
 
+// Connect implements scheduler.Worker, and reports whether the client has reached a node. It also
+// checks the TTL against the cluster's limit, which would otherwise fail only at the first scheduled
+// time.
 func (w *cronWorker) Connect(context.Context) (bool, error) {
 	if w.connected {
 		return true, nil
@@ -199,6 +215,7 @@ func (w *cronWorker) describeFailure(ctx context.Context, e scheduler.Event) err
 	return summary
 }
 
+// callBack calls one of the application's callbacks for e, with a timeout.
 func (w *cronWorker) callBack(ctx context.Context, e scheduler.Event, f func(context.Context, CronRun)) {
 	if ctx.Err() != nil {
 		w.warnf("cron %s: stopped before the callback for key %q", w.name, e.Run.Key)
@@ -214,13 +231,14 @@ func (w *cronWorker) callBack(ctx context.Context, e scheduler.Event, f func(con
 	})
 }
 
+// cronRun adds the time to r. The key of an extra run has none, so that gets the time of its trigger.
 func (w *cronWorker) cronRun(r runs.Run, triggeredAt time.Time) CronRun {
 	at := cmp.Or(runs.ScheduledTime(r.Key), triggeredAt)
 	return CronRun{Run: r, Time: at.In(w.schedule.Location())}
 }
 
-// invoke calls the application's code, and turns a panic or runtime.Goexit into an error. It cannot stop code that
-// ignores the end of ctx, so it warns about that.
+// invoke calls the application's code, and turns a panic or runtime.Goexit into an error. It cannot
+// stop code that ignores the end of ctx, so it warns about that.
 func (w *cronWorker) invoke(ctx context.Context, what string, f func() error) error {
 	done := make(chan error, 1)
 	go func() {

@@ -17,6 +17,11 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
+// Names such as "@jobs/42" are delegated: one member, the delegate, grants all names in the domain
+// "@jobs" from its own memory. If that member is embedded in this process, a grant is a function call,
+// and the client's own timers, maps and channels would cost more than the grant itself. The direct path
+// puts that work off, because many such leases are released before they need any of it.
+
 // trackDelay is the longest time that a direct lease stays untracked.
 const trackDelay = 100 * time.Millisecond
 
@@ -37,34 +42,49 @@ type directSession interface {
 // no timers and no entries in the client's maps, whose locks all domains share. It is tracked like
 // any other after trackDelay, or as soon as anything but a successful ReleaseNow happens to it.
 type directPath struct {
-	defaultTTL atomic.Int64 // of the latest session
+	defaultTTL atomic.Int64 // a time.Duration: the domain's default TTL, according to session
 
 	mu        sync.Mutex    // guards the fields below and Lease.slot; innermost lock
 	session   directSession // nil unless the latest session supports the direct path
-	untracked []*Lease
-	timer     *clock.Timer // tracks the leases; nil unless it is pending
-	closed    bool
+	untracked []*Lease      // in no order; Lease.slot is the index
+	timer     *clock.Timer  // tracks the leases; nil unless it is pending
+	closed    bool          // session stays nil; see closeDirect
 }
 
-// acquireDirect returns nil if the caller must send a request instead. It may set the default TTL in o.
+// acquireDirect takes a free name from a delegate in this process. It returns nil if the caller must
+// send a request instead. It may set the domain's default TTL in o.
 func (c *Client) acquireDirect(ctx context.Context, name string, o *leaseOptions) *Lease {
 	found, ok := c.direct.Load(leases.DomainOf(name))
-	if ok && !o.ttlSet {
-		o.ttl = time.Duration(found.(*sessionKeeper).direct.defaultTTL.Load())
+	if !ok {
+		return nil
 	}
 
+	sessions := found.(*sessionKeeper)
+	if !o.ttlSet {
+		o.ttl = time.Duration(sessions.direct.defaultTTL.Load())
+	}
+
+	// An untracked lease is not renewed, so it must be tracked well before its first renewal is due.
 	interval := o.renewInterval()
-	if !ok || interval < 2*trackDelay || ctx.Err() != nil || c.callsCtx.Err() != nil {
+	if interval < 2*trackDelay {
+		return nil
+	}
+	if ctx.Err() != nil || c.callsCtx.Err() != nil {
 		return nil
 	}
 
 	l := new(Lease)
-	l.client, l.sessions, l.values = c, found.(*sessionKeeper), ctx
-	l.forWork, l.renewInterval, l.holder = o.forWork, interval, holder.New(name, o.ttl, rules.Set{})
+	l.client = c
+	l.sessions = sessions
+	l.values = ctx
+	l.forWork = o.forWork
+	l.renewInterval = interval
+	l.holder = holder.New(name, o.ttl, rules.Set{})
 	l.req.Name = name
 	l.req.TTL = o.ttl
 	l.req.Owner = o.owner
 	l.req.Attributes = o.attributes
+
 	// An attempt ID is public and need only be unique, so it does not need the slower crypto/rand.
 	binary.LittleEndian.PutUint64(l.req.Attempt[:8], rand.Uint64())
 	binary.LittleEndian.PutUint64(l.req.Attempt[8:], rand.Uint64())
@@ -73,14 +93,15 @@ func (c *Client) acquireDirect(ctx context.Context, name string, o *leaseOptions
 	// never does, because the lease has no request in flight.
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	s := l.sessions.addUntracked(l)
+
+	s := sessions.addUntracked(l)
 	if s == nil {
 		return nil
 	}
 
 	token, at := s.AcquireNow(&l.req)
 	if token == 0 {
-		l.sessions.direct.remove(l)
+		sessions.direct.remove(l)
 		return nil
 	}
 
@@ -95,10 +116,16 @@ func (c *Client) acquireDirect(ctx context.Context, name string, o *leaseOptions
 // the lease and returns false. The caller must hold mu.
 func (l *Lease) releaseDirect(successor leases.ID) bool {
 	l.end(l.holder.Err())
-	if l.releasing && successor.IsZero() && l.direct.ReleaseNow(l.holder.Ref()) {
-		l.sessions.direct.remove(l)
-		return true
+
+	// A transfer, or a lease that has already expired, takes the ordinary path.
+	if l.releasing && successor.IsZero() {
+		released := l.direct.ReleaseNow(l.holder.Ref())
+		if released {
+			l.sessions.direct.remove(l)
+			return true
+		}
 	}
+
 	l.track()
 	return false
 }
@@ -109,13 +136,18 @@ func (l *Lease) track() {
 	l.initTracking(new(tracking))
 	l.proof = l.direct.Prove(l.holder.Ref())
 	l.direct = nil
+
 	c.mu.Lock()
 	c.activate(l)
 	c.mu.Unlock()
+
 	c.registerGrant(l, l.holder.Ref())
+
 	c.renewer.add(l, l.holder.SentAt().Add(l.renewDelay()))
 	c.deadlines.schedule(&l.expiry, l.holder.Deadline())
-	l.sessions.direct.remove(l) // last, so that the lease can always be found in one place or the other
+
+	// This comes last, so that the lease can always be found in one place or the other.
+	l.sessions.direct.remove(l)
 }
 
 // setDirect enables the direct path if s supports it. The client must use the delegate's clock,
@@ -125,15 +157,23 @@ func (k *sessionKeeper) setDirect(s leases.Session) {
 	p := &k.direct
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	d, ok := s.(directSession)
-	if ok && !p.closed && reflect.ValueOf(c.clock).Comparable() && d.Clock() == c.clock {
-		p.session = d
-		p.defaultTTL.Store(int64(s.Info().DefaultTTL(k.domain)))
-		p.untracked = slices.Grow(p.untracked, 16) // a smaller array could share a cache line
-		c.direct.Store(k.domain, k)
-	} else {
-		p.session = nil
+
+	p.session = nil
+	direct, ok := s.(directSession)
+	if !ok || p.closed {
+		return
 	}
+
+	// Comparing two interfaces can panic unless their values are comparable.
+	sameClock := reflect.ValueOf(c.clock).Comparable() && direct.Clock() == c.clock
+	if !sameClock {
+		return
+	}
+
+	p.session = direct
+	p.defaultTTL.Store(int64(s.Info().DefaultTTL(k.domain)))
+	p.untracked = slices.Grow(p.untracked, 16) // a smaller array could share a cache line
+	c.direct.Store(k.domain, k)
 }
 
 // closeDirect permanently disables the direct path, and reports whether it did. If onlyEmpty is set
@@ -142,6 +182,7 @@ func (k *sessionKeeper) closeDirect(onlyEmpty bool) bool {
 	p := &k.direct
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if onlyEmpty && len(p.untracked) > 0 {
 		return false
 	}
@@ -161,22 +202,30 @@ func (k *sessionKeeper) addUntracked(l *Lease) directSession {
 	p := &k.direct
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if p.session == nil {
 		return nil
 	}
-	l.slot, p.untracked = int32(len(p.untracked)), append(p.untracked, l)
+
+	l.slot = int32(len(p.untracked))
+	p.untracked = append(p.untracked, l)
+
 	if p.timer == nil {
 		p.timer = clock.AfterFunc(k.client.clock, k.client.clock.Now().Add(trackDelay), p.onTimer)
 	}
 	return p.session
 }
 
+// remove takes l out of untracked in constant time, by moving the last lease into its slot.
 func (p *directPath) remove(l *Lease) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	n := len(p.untracked) - 1
 	last := p.untracked[n]
-	p.untracked[l.slot], last.slot = last, l.slot
+	p.untracked[l.slot] = last
+	last.slot = l.slot
+
 	p.untracked[n] = nil
 	p.untracked = p.untracked[:n]
 }
@@ -190,9 +239,11 @@ func (p *directPath) onTimer() {
 
 // trackAll tracks the leases that are still held.
 func (p *directPath) trackAll() {
+	// Lease.mu comes before p.mu, so work on a copy.
 	p.mu.Lock()
 	all := slices.Clone(p.untracked)
 	p.mu.Unlock()
+
 	for _, l := range all {
 		l.mu.Lock()
 		if l.direct != nil && !l.releasing {

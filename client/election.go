@@ -40,21 +40,27 @@ func (e *Election) Terms() iter.Seq[*Term] {
 	return func(yield func(*Term) bool) {
 		c := e.client
 		e.err = nil
+
+		// The backoff keeps a loop body that returns at once from flooding the cluster.
 		for shortTerms := 0; e.ctx.Err() == nil; shortTerms++ {
 			sleep(e.ctx, c.clock, backoff(shortTerms, backoffCap))
+
 			l, err := c.acquireForWork(e.ctx, e.name, e.opts)
 			if err != nil {
 				e.err = err
 				return
 			}
+
 			start := c.clock.Now()
-			if !e.lead(l, yield) {
+			again := e.lead(l, yield)
+			if !again {
 				return
 			}
 			if c.clock.Now().Sub(start) > backoffCap {
 				shortTerms = 0
 			}
 		}
+
 		e.err = fmt.Errorf("election %q: %w", e.name, context.Cause(e.ctx))
 	}
 }
@@ -67,7 +73,7 @@ func (e *Election) lead(l *Lease, yield func(*Term) bool) bool {
 	return yield(&Term{lease: l, ctx: ctx})
 }
 
-// Err returns why Terms stopped: the context's cause, leases.ErrClosed or leases.ErrInvalid. It
+// Err returns why Terms stopped: the context's cause, [leases.ErrClosed] or [leases.ErrInvalid]. It
 // returns nil while the loop runs and after the caller breaks out of it.
 func (e *Election) Err() error { return e.err }
 
@@ -78,7 +84,7 @@ type Term struct {
 }
 
 // Context returns a context that ends with the term or the election. It carries the values of the
-// election's context and works with FromContext. All of the leader's work must stop when it ends.
+// election's context and works with [FromContext]. All of the leader's work must stop when it ends.
 func (t *Term) Context() context.Context { return t.ctx }
 
 // Token returns the term's fencing token.
@@ -87,5 +93,5 @@ func (t *Term) Token() tokens.Token { return t.lease.Token() }
 // Lease returns the term's lease. Transfer it to pass leadership to a specific candidate.
 func (t *Term) Lease() *Lease { return t.lease }
 
-// Resign ends the term without waiting for the loop body to finish. See Lease.Release.
+// Resign ends the term without waiting for the loop body to finish. See [Lease.Release].
 func (t *Term) Resign(ctx context.Context) error { return t.lease.Release(ctx) }

@@ -12,6 +12,11 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
+// A cluster that has lost its Raft quorum serves in fallback mode. It then keeps the leases in the
+// arbiter, its external storage, where they are divided into shards by name. Renewals wait for that
+// storage, so a slow response no longer means a hung node. This file tells the two apart with pings:
+// empty renewals, which a live node answers without waiting for the arbiter.
+
 const (
 	// maxFallbackRenewals limits the requests in flight. A node stops reading a session at 256, which would
 	// block pings.
@@ -20,25 +25,25 @@ const (
 	maxFailingPeriod = 3 * time.Second
 )
 
-// maxArbiterWait returns how long a renewal may wait for the arbiter. It leaves time to try another node before
-// a job is stopped.
+// maxArbiterWait returns how long a renewal may wait for the arbiter. It leaves time to try another
+// node before a job is stopped.
 func maxArbiterWait(ttl time.Duration) time.Duration {
 	return min(4*requestTimeout(ttl), timing.MaxOutage(ttl, timing.KillAfter(ttl))-requestTimeout(ttl)/2)
 }
 
-// fallbackCalls tracks the renewals and reclaims in a session whose node serves in fallback mode. It is safe for
-// concurrent use.
+// fallbackCalls tracks the renewals and reclaims in a session whose node serves in fallback mode. It
+// is safe for concurrent use.
 //
-// These wait for the arbiter, which may take longer than a request timeout. A request that is abandoned still
-// uses the arbiter, so retries would keep it overloaded until the leases end. The client therefore waits while
-// the node answers pings.
+// These wait for the arbiter, which may take longer than a request timeout. A request that is
+// abandoned still uses the arbiter, so retries would keep it overloaded until the leases end. The
+// client therefore waits while the node answers pings.
 type fallbackCalls struct {
 	session leases.Session
 	shards  leases.Shards
 	slots   chan struct{} // semaphore for the requests in flight
 
 	mu           sync.Mutex // guards the fields below; innermost lock
-	failingSince time.Time  // the first failure of another call since one got a response, or zero
+	failingSince time.Time  // since when the calls other than renewals have failed; zero if they work
 	pinged       time.Time  // when the latest ping was sent
 	answered     time.Time  // when the latest successful ping was sent
 }
@@ -60,15 +65,17 @@ func (k *sessionKeeper) callsOf(s leases.Session) *fallbackCalls {
 	return nil
 }
 
-// keepsForRenewals reports whether s must stay open after another call has failed, because a renewal waits for the
-// arbiter. If all other calls keep failing, another node may be faster.
+// keepsForRenewals reports whether s must stay open after another call has failed, because a renewal
+// waits for the arbiter. If all other calls keep failing, another node may be faster.
 func (k *sessionKeeper) keepsForRenewals(s leases.Session) bool {
 	f := k.callsOf(s)
 	if f == nil || len(f.slots) == 0 {
 		return false
 	}
+
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	if f.failingSince.IsZero() {
 		f.failingSince = time.Now()
 	}
@@ -80,26 +87,34 @@ func (k *sessionKeeper) recordOtherResponse(s leases.Session) {
 	if f := k.callsOf(s); f != nil {
 		f.mu.Lock()
 		defer f.mu.Unlock()
+
 		f.failingSince = time.Time{}
 	}
 }
 
-// split divides leases into requests. While the arbiter is slow, each has one shard, because a response is as
-// slow as its slowest shard. Otherwise that would only cost the nodes CPU time.
+// split divides leases into requests. While the arbiter is slow, each has one shard, because a
+// response is as slow as its slowest shard. Otherwise that would only cost the nodes CPU time. d is
+// the request timeout.
 func (k *sessionKeeper) split(
 	ctx context.Context, s leases.Session, d time.Duration, all []*Lease,
 ) ([][]*Lease, error) {
 	groups := [][]*Lease{all}
-	if f := k.callsOf(s); f != nil && len(all) > 1 {
-		if byShard := f.groupByShard(all); len(byShard) > 1 {
-			timeout := k.adjustTimeout(d)
-			switch err := f.ping(ctx, timeout); {
-			case errors.Is(err, errTimeout):
-				k.onTimeout(s, timeout)
-				return nil, err
-			case err != nil:
-				groups = byShard
-			}
+
+	f := k.callsOf(s)
+	var byShard [][]*Lease
+	if f != nil && len(all) > 1 {
+		byShard = f.groupByShard(all)
+	}
+
+	if len(byShard) > 1 {
+		timeout := k.adjustTimeout(d)
+		err := f.ping(ctx, timeout)
+		if errors.Is(err, errTimeout) {
+			k.onTimeout(s, timeout)
+			return nil, err
+		}
+		if err != nil { // the arbiter may be slow
+			groups = byShard
 		}
 	}
 
@@ -119,7 +134,9 @@ func (f *fallbackCalls) groupByShard(all []*Lease) [][]*Lease {
 	return slices.Collect(maps.Values(byShard))
 }
 
-// extend is callOn for a renewal or reclaim. ttl is the shortest in the request.
+// extend sends a renewal or reclaim, like callOn. ttl is the shortest in the request. In fallback
+// mode, it waits beyond the request timeout, for as long as the node answers pings and maxArbiterWait
+// allows.
 func (k *sessionKeeper) extend(ctx context.Context, s leases.Session, ttl time.Duration, r request) error {
 	f := k.callsOf(s)
 	d := requestTimeout(ttl)
@@ -127,34 +144,48 @@ func (k *sessionKeeper) extend(ctx context.Context, s leases.Session, ttl time.D
 		return k.callOn(ctx, s, d, r)
 	}
 
-	f.slots <- struct{}{} // each holder has a timeout
+	// This wait is bounded, because every request that has a slot also has a timeout.
+	f.slots <- struct{}{}
 	defer func() { <-f.slots }()
+
 	start := time.Now()
 	timeout := k.adjustTimeout(d)
 	limited, cancel := context.WithTimeoutCause(ctx, max(maxArbiterWait(ttl), timeout), errTimeout)
 	defer cancel()
-	limited, silent := context.WithCancelCause(limited)
-	defer silent(nil)
-	defer time.AfterFunc(timeout/2, func() {
+
+	// Start pinging once the response is overdue, and give up if the node is silent.
+	limited, giveUp := context.WithCancelCause(limited)
+	defer giveUp(nil)
+
+	startPinging := time.AfterFunc(timeout/2, func() {
 		k.client.spawn(func() {
 			f.watch(limited, k.client, start, timeout)
-			silent(errTimeout)
+			giveUp(errTimeout)
 		})
-	}).Stop()
+	})
+	defer startPinging.Stop()
 
 	err := r(limited, s)
-	switch took := time.Since(start); {
-	case err == nil || limited.Err() == nil:
-		if k.recordFailure(s, err, k.recordLatency(took, d)) {
-			k.discard(s, err)
+	took := time.Since(start)
+
+	responded := err == nil || limited.Err() == nil
+	if !responded {
+		if ctx.Err() == nil {
+			k.end(s, timeoutError(took), 1)
 		}
-	case ctx.Err() == nil:
-		k.end(s, timeoutError(took), 1)
+		return err
+	}
+
+	inTime := k.recordLatency(took, d)
+	failing := k.recordFailure(s, err, inTime)
+	if failing {
+		k.discard(s, err)
 	}
 	return err
 }
 
-// watch pings the node until ctx ends, or until it has answered no ping for timeout since start.
+// watch pings the node until ctx ends, or until the node has been silent for timeout, counted from
+// start at the earliest. All requests that are waiting share the pings.
 func (f *fallbackCalls) watch(ctx context.Context, c *Client, start time.Time, timeout time.Duration) {
 	for {
 		f.mu.Lock()
@@ -164,6 +195,7 @@ func (f *fallbackCalls) watch(ctx context.Context, c *Client, start time.Time, t
 			f.pinged = time.Now()
 		}
 		f.mu.Unlock()
+
 		if left <= 0 {
 			return
 		}
@@ -178,15 +210,20 @@ func (f *fallbackCalls) watch(ctx context.Context, c *Client, start time.Time, t
 	}
 }
 
-// ping returns nil if the arbiter is prompt, and an error that matches leases.ErrExhausted if it is slow.
+// ping returns nil if the arbiter is prompt, and an error that matches leases.ErrExhausted if it is
+// slow.
 func (f *fallbackCalls) ping(ctx context.Context, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, errTimeout)
 	defer cancel()
+
 	sent := time.Now()
 	_, err := f.session.Renew(ctx, nil)
+
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if (err == nil || errors.Is(err, leases.ErrExhausted)) && sent.After(f.answered) {
+
+	answered := err == nil || errors.Is(err, leases.ErrExhausted)
+	if answered && sent.After(f.answered) {
 		f.answered = sent
 	}
 	return err

@@ -6,7 +6,10 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// inbox holds the events that an attempt or release has not processed yet.
+// inbox holds the events for one lease that the goroutine in Acquire or Release has not processed
+// yet. Responses, queue positions and timeouts come from goroutines that all leases share, and which
+// must not block. They leave the event here and signal Lease.wake, so that the waiter needs only that
+// one channel. Lease.mu guards the inbox.
 type inbox struct {
 	responses []response
 	position  int   // latest queue position; 0 if none arrived
@@ -14,17 +17,23 @@ type inbox struct {
 	timedOut  bool  // the response timeout or resend interval elapsed
 }
 
-// response is the result of an attempt's request number seq, or of the release if seq is 0.
+// response is the result of one request.
 type response struct {
-	seq   int
+	seq   int // numbers an attempt's requests from 1, or is releaseSeq
 	grant leases.Grant
 	err   error
 }
+
+// releaseSeq marks the response to a release, as opposed to a late one to an acquire request.
+const releaseSeq = 0
+
+func (r response) isRelease() bool { return r.seq == releaseSeq }
 
 // post updates the inbox and wakes the attempt.
 func (l *Lease) post(put func(*inbox)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	put(&l.inbox)
 	signal(l.wake)
 }
@@ -41,6 +50,7 @@ func (l *Lease) wait(ctx context.Context) bool {
 		<-l.wake
 		return true
 	}
+
 	select {
 	case <-l.wake:
 		return true
@@ -50,10 +60,12 @@ func (l *Lease) wait(ctx context.Context) bool {
 }
 
 // takeInbox returns the inbox and clears it.
-func (l *Lease) takeInbox() (in inbox) {
+func (l *Lease) takeInbox() inbox {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	in, l.inbox = l.inbox, in
+
+	in := l.inbox
+	l.inbox = inbox{}
 	return in
 }
 

@@ -16,6 +16,14 @@ import (
 	"github.com/coordd/coordd/tokens/guard"
 )
 
+// A Lease wraps a holder.Holder, the state machine that decides from the client's clock whether the
+// lease is valid. Responses, notifications and timers reach it through Lease.step, which carries out
+// its decision. A Lease exists from the start of an attempt, but the application sees it only once it
+// is held.
+//
+// A lease ends when the application must stop working, and never becomes valid again. It settles when
+// the client has no more requests to send for it, which may be later.
+
 // Lease is an acquired lease. The client renews it until it is released or lost. It is safe for
 // concurrent use.
 type Lease struct {
@@ -32,7 +40,7 @@ type Lease struct {
 	// mu guards the fields below. Responses are accepted under mu, and the lease is ended under mu
 	// before a Withdraw, Release or Transfer is sent, so a late response cannot revive it.
 	mu        sync.Mutex
-	releasing bool
+	releasing bool // a release or transfer has begun, and is responsible for settling
 	holder    holder.Holder
 	renewed   chan struct{}   // created on first use
 	ctx       context.Context // created on first use
@@ -68,7 +76,7 @@ type tracking struct {
 
 type leaseKey struct{}
 
-// FromContext returns the lease if ctx derives from Lease.Context, as it does inside Run.
+// FromContext returns the lease if ctx derives from [Lease.Context], as it does inside Run.
 func FromContext(ctx context.Context) (*Lease, bool) {
 	l, ok := ctx.Value(leaseKey{}).(*Lease)
 	return l, ok
@@ -80,8 +88,12 @@ func newLease(values context.Context, c *Client, req leases.AcquireRequest) *Lea
 		lease    Lease
 		tracking tracking
 	})
+
 	l := &both.lease
-	l.client, l.req, l.values, l.holder = c, req, values, holder.New(req.Name, req.TTL, rules.Set{})
+	l.client = c
+	l.req = req
+	l.values = values
+	l.holder = holder.New(req.Name, req.TTL, rules.Set{})
 	l.initTracking(&both.tracking)
 	return l
 }
@@ -89,7 +101,9 @@ func newLease(values context.Context, c *Client, req leases.AcquireRequest) *Lea
 func (l *Lease) initTracking(t *tracking) {
 	t.wake = make(chan struct{}, 1)
 	t.inbox.responses = t.buffer[:0]
-	t.expiry.lease, t.timeout.lease, t.renewal.lease = l, l, l
+	t.expiry.lease = l
+	t.timeout.lease = l
+	t.renewal.lease = l
 	l.tracking = t
 }
 
@@ -99,7 +113,8 @@ func (l *Lease) Name() string { return l.req.Name }
 // TTL returns how long the lease lasts after its last renewal.
 func (l *Lease) TTL() time.Duration { return l.req.TTL }
 
-// Token returns the fencing token. It stays the same across leader changes and takeovers.
+// Token returns the fencing token, which is higher than that of every earlier grant of the name. It
+// stays the same across leader changes and takeovers.
 func (l *Lease) Token() tokens.Token {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -111,6 +126,7 @@ func (l *Lease) Token() tokens.Token {
 func (l *Lease) Proof() leases.Proof {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if l.direct != nil {
 		return l.direct.Prove(l.holder.Ref())
 	}
@@ -129,6 +145,7 @@ func (l *Lease) Deadline() clock.Instant {
 func (l *Lease) Renewed() <-chan struct{} {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if l.renewed == nil {
 		l.renewed = make(chan struct{}, 1)
 		signal(l.renewed) // for the deadlines so far
@@ -136,18 +153,19 @@ func (l *Lease) Renewed() <-chan struct{} {
 	return l.renewed
 }
 
-// Context returns a context that is canceled when the holder must stop working. It carries the
-// values of the context passed to Acquire, and the lease's fence (see guard.From).
+// Context returns a context that is canceled when the holder must stop working. It carries the values
+// of the context passed to Acquire, and the lease's fence (see [guard.From]).
 //
-// The cause matches leases.ErrReleased after Release, ErrClosed after Client.Close, and otherwise
+// The cause matches [leases.ErrReleased] after Release, ErrClosed after [Client.Close], and otherwise
 // ErrLost. It also matches ErrExpired if the deadline passed. Expiry needs no network, and is
 // detected within 500ms of resuming from suspend.
 //
-// If an operator broke the lease (a *leases.NotHeldError with ReasonBroken), the name is still
+// If an operator broke the lease (a [*leases.NotHeldError] with ReasonBroken), the name is still
 // reserved, so call Release once the work has stopped.
 func (l *Lease) Context() context.Context {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if l.ctx == nil {
 		values := context.WithValue(context.WithoutCancel(l.values), leaseKey{}, l)
 		values = guard.With(values, guard.Fence{Scope: l.req.Name, Token: l.holder.Token()})
@@ -164,6 +182,7 @@ func (l *Lease) end(cause error) {
 	if l.cause != nil {
 		return
 	}
+
 	l.cause = cause
 	if l.ctx != nil {
 		l.cancel(cause)
@@ -195,12 +214,13 @@ func (l *Lease) Err() error {
 func (l *Lease) step(event func(*holder.Holder, clock.Instant) holder.Action) holder.Action {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	v := event(&l.holder, l.client.clock.Now())
-	if v != holder.Ignore && l.direct != nil {
-		l.track()
+
+	action := event(&l.holder, l.client.clock.Now())
+	if action != holder.Ignore && l.direct != nil {
+		l.track() // every action needs the state that the direct path left out
 	}
 
-	switch v {
+	switch action {
 	case holder.Extend:
 		l.arm()
 	case holder.End:
@@ -208,7 +228,7 @@ func (l *Lease) step(event func(*holder.Holder, clock.Instant) holder.Action) ho
 	case holder.Settle:
 		l.settle()
 	}
-	return v
+	return action
 }
 
 // arm schedules expiry at the new deadline. The caller must hold mu.
@@ -232,6 +252,7 @@ func (l *Lease) finish() {
 func (l *Lease) whenSettled() <-chan struct{} {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
+
 	if l.settled {
 		return closedChannel
 	}
@@ -250,21 +271,28 @@ var closedChannel = func() chan struct{} {
 // settle cleans up once nothing is left to release. If the lease was never held, attempt.quit
 // cleans up instead. The caller must hold mu.
 func (l *Lease) settle() {
-	if l.holder.Deadline() == 0 {
+	if !l.wasHeld() {
 		return
 	}
+
 	l.client.deadlines.cancel(&l.expiry)
 	if !l.releasing {
 		l.client.settle(l, nil)
 	}
 }
 
+// wasHeld reports whether the lease has ever been valid. The caller must hold mu.
+func (l *Lease) wasHeld() bool { return l.holder.Deadline() != 0 }
+
 // attempted records and returns the send time of an acquire request.
 func (l *Lease) attempted() (sent clock.Instant) {
 	l.step(func(h *holder.Holder, now clock.Instant) holder.Action {
 		sent = now
+
+		// These refer to an earlier request.
 		l.inbox.position = 0
-		l.inbox.timedOut = false // these refer to an earlier request
+		l.inbox.timedOut = false
+
 		return h.Attempted(now)
 	})
 	return sent
@@ -291,9 +319,11 @@ func (l *Lease) stage() (holder.Stage, error) {
 	return l.holder.Stage(), l.holder.Err()
 }
 
+// reclaimRequest describes the lease to a cluster that has lost its record of it in a takeover.
 func (l *Lease) reclaimRequest() leases.ReclaimRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	return leases.ReclaimRequest{
 		Ref: l.holder.Ref(), Proof: l.proof, TTL: l.req.TTL, Owner: l.req.Owner, Attributes: l.req.Attributes,
 		AcquiredAt: l.acquiredAt,

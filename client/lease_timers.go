@@ -6,7 +6,9 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// leaseTimers calls onDue for each lease whose timer entry is due. It is safe for concurrent use.
+// leaseTimers keeps one deadline for each of many leases, and calls onDue for those that pass. A client
+// has one for the expiry of held leases, and one for the timeouts of requests. It adds a mutex to a
+// timerQueue, so that it is safe for concurrent use.
 type leaseTimers struct {
 	clock clock.Clock
 	onDue func(*Lease)
@@ -16,9 +18,9 @@ type leaseTimers struct {
 }
 
 func newLeaseTimers(c clock.Clock, onDue func(*Lease)) *leaseTimers {
-	w := &leaseTimers{clock: c, onDue: onDue}
-	w.queue = timerQueue{clock: c, onTimer: w.onTimer}
-	return w
+	s := &leaseTimers{clock: c, onDue: onDue}
+	s.queue = timerQueue{clock: c, onTimer: s.onTimer}
+	return s
 }
 
 // schedule adds t, or moves it.
@@ -35,6 +37,7 @@ func (s *leaseTimers) cancel(t *timerEntry) {
 	s.queue.remove(t)
 }
 
+// onTimer calls onDue without holding mu, because onDue takes Lease.mu, which comes first.
 func (s *leaseTimers) onTimer() {
 	for _, l := range s.popDue(s.clock.Now()) {
 		s.onDue(l)
@@ -44,6 +47,7 @@ func (s *leaseTimers) onTimer() {
 func (s *leaseTimers) popDue(now clock.Instant) (due []*Lease) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for t := s.queue.popDue(now); t != nil; t = s.queue.popDue(now) {
 		due = append(due, t.lease)
 	}

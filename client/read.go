@@ -12,7 +12,7 @@ import (
 // Get returns the holder of a lease or, if it is free, how it last ended. It is linearizable.
 //
 // Get, List, Pages and Queue retry transient failures until ctx ends, and then return the last
-// failure together with ctx's cause. They fail immediately with leases.ErrInvalid, ErrExhausted or
+// failure together with ctx's cause. They fail immediately with [leases.ErrInvalid], ErrExhausted or
 // ErrClosed.
 func (c *Client) Get(ctx context.Context, name string) (leases.State, error) {
 	if err := leases.ValidateName(name); err != nil {
@@ -28,10 +28,11 @@ func (c *Client) Queue(ctx context.Context, name string) ([]leases.Waiter, error
 	if err := leases.ValidateName(name); err != nil {
 		return nil, err
 	}
-	return withRetry(ctx, c, fmt.Sprintf("queue for lease %q", name),
-		func(ctx context.Context) ([]leases.Waiter, error) {
-			return c.backend.Queue(ctx, name)
-		})
+
+	op := fmt.Sprintf("queue for lease %q", name)
+	return withRetry(ctx, c, op, func(ctx context.Context) ([]leases.Waiter, error) {
+		return c.backend.Queue(ctx, name)
+	})
 }
 
 // List iterates over the held leases whose names start with prefix, sorted by name. An error ends
@@ -55,12 +56,20 @@ func (c *Client) List(ctx context.Context, prefix string) iter.Seq2[leases.State
 // Pages is like List, but yields whole pages. Each has a position that Watch can start from.
 func (c *Client) Pages(ctx context.Context, prefix string) iter.Seq2[leases.Page, error] {
 	return func(yield func(leases.Page, error) bool) {
-		for after := ""; ; {
-			page, err := withSlowRetry(ctx, c, fmt.Sprintf("list leases %q", prefix),
-				func(ctx context.Context) (leases.Page, error) {
-					return c.backend.List(ctx, prefix, after, leases.MaxPage)
-				})
-			if !yield(page, err) || err != nil || page.Next == "" {
+		op := fmt.Sprintf("list leases %q", prefix)
+		after := ""
+
+		for {
+			page, err := withSlowRetry(ctx, c, op, func(ctx context.Context) (leases.Page, error) {
+				return c.backend.List(ctx, prefix, after, leases.MaxPage)
+			})
+			if err != nil {
+				yield(page, err)
+				return
+			}
+
+			wantMore := yield(page, nil)
+			if !wantMore || page.Next == "" {
 				return
 			}
 			after = page.Next
@@ -73,11 +82,13 @@ func (c *Client) Pages(ctx context.Context, prefix string) iter.Seq2[leases.Page
 // The result is advisory, because the token can be superseded right afterwards. To protect data,
 // have the store check the token atomically with each write (see package tokens/guard).
 func (c *Client) Check(ctx context.Context, name string, token tokens.Token) (leases.CheckResult, error) {
-	if err := (leases.Ref{Name: name, Token: token}).Validate(); err != nil {
+	ref := leases.Ref{Name: name, Token: token}
+	if err := ref.Validate(); err != nil {
 		return leases.CheckResult{}, err
 	}
-	return withRetry(ctx, c, fmt.Sprintf("check token %v of lease %q", token, name),
-		func(ctx context.Context) (leases.CheckResult, error) {
-			return c.backend.Check(ctx, name, token)
-		})
+
+	op := fmt.Sprintf("check token %v of lease %q", token, name)
+	return withRetry(ctx, c, op, func(ctx context.Context) (leases.CheckResult, error) {
+		return c.backend.Check(ctx, name, token)
+	})
 }

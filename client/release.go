@@ -12,24 +12,27 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
+// A release ends the lease locally first, and only then tells the cluster. In the other order, the next
+// holder could start while this one still believes that it holds the lease (S47, S48). The request is
+// therefore not needed for safety. It only frees the name before the TTL does.
+
 // Release ends the lease immediately and notifies the cluster. ctx limits only the wait for the
 // response: the client keeps retrying in the background until the lease would have expired. Do not
 // pass the lease's own context. Repeated calls wait for the same result.
 //
-// If the lease had already ended, the error matches leases.ErrLost. If ctx ends first, it matches
-// ErrUnknownOutcome and ctx's cause. A broken lease is released normally, but the error still
-// matches ErrLost.
+// If the lease had already ended, the error matches [leases.ErrLost]. If ctx ends first, it matches
+// ErrUnknownOutcome and ctx's cause. A broken lease is released normally, but the error still matches
+// ErrLost.
 func (l *Lease) Release(ctx context.Context) error {
 	_, err := l.releaseAndWait(ctx, leases.ID{})
 	return err
 }
 
-// Transfer is like Release, but passes the lease to the waiter whose ID is to (see
-// Client.Queue), ahead of the queue. It reports whether that waiter is known to have received it.
-// If the waiter has left, the lease is simply released. Only the first call to Transfer or Release
-// takes effect.
+// Transfer is like Release, but passes the lease to the waiter whose ID is to (see [Client.Queue]),
+// ahead of the queue. It reports whether that waiter is known to have received it. If the waiter has
+// left, the lease is simply released. Only the first call to Transfer or Release takes effect.
 //
-// If to is zero, Transfer returns leases.ErrInvalid and the lease remains held. In all other cases
+// If to is zero, Transfer returns [leases.ErrInvalid] and the lease remains held. In all other cases
 // the lease ends immediately, and the errors are those of Release.
 func (l *Lease) Transfer(ctx context.Context, to leases.ID) (bool, error) {
 	if to.IsZero() {
@@ -38,19 +41,22 @@ func (l *Lease) Transfer(ctx context.Context, to leases.ID) (bool, error) {
 	return l.releaseAndWait(ctx, to)
 }
 
+// releaseAndWait implements Transfer, or Release if to is zero.
 func (l *Lease) releaseAndWait(ctx context.Context, to leases.ID) (transferred bool, err error) {
 	r := releaseCall{lease: l, successor: to}
 	send, err := r.begin()
 	if err != nil {
 		return false, fmt.Errorf("release: %w", err)
 	}
-	if l.tracking == nil { // it was released directly, so it will never be tracked
+	if l.tracking == nil { // it was released on the direct path, so it will never be tracked
 		return false, nil
 	}
+
 	if send {
 		r.run(ctx)
 	}
 
+	// Prefer a result to the end of ctx, if there are both.
 	settled := l.whenSettled()
 	select {
 	case <-settled:
@@ -62,10 +68,9 @@ func (l *Lease) releaseAndWait(ctx context.Context, to leases.ID) (transferred b
 	case <-settled:
 		return l.transferred, l.outcome
 	case <-ctx.Done():
-		return false,
-			l.withBreakError(fmt.Errorf("release lease %q: %w: no response yet; "+
-				"retrying until it expires within %v: %w",
-				l.Name(), leases.ErrUnknownOutcome, leases.AddDrift(l.req.TTL), context.Cause(ctx)))
+		err := fmt.Errorf("release lease %q: %w: no response yet; retrying until it expires within %v: %w",
+			l.Name(), leases.ErrUnknownOutcome, leases.AddDrift(l.req.TTL), context.Cause(ctx))
+		return false, l.withBreakError(err)
 	}
 }
 
@@ -83,34 +88,42 @@ type releaseCall struct {
 	done         bool // the lease has ended in the cluster
 }
 
-// begin ends the lease locally. It returns false if a release has already started, or has
-// finished on the direct path.
+// begin ends the lease locally, and reports whether the caller must send the request. It need not if a
+// release has already started, or has finished on the direct path. If the lease has ended and there is
+// nothing to release, the error says why.
 func (r *releaseCall) begin() (send bool, err error) {
 	l := r.lease
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if l.releasing {
 		return false, nil
 	}
 
-	before := l.holder.Stage()
-	r.ref, r.began = l.holder.Ref(), l.client.clock.Now()
+	alreadyEnded := l.holder.Stage() == holder.Ended
+	r.ref = l.holder.Ref()
+	r.began = l.client.clock.Now()
 	l.releasing = l.holder.Release(r.began)
-	if l.direct != nil && l.releaseDirect(r.successor) {
-		return false, nil
+
+	if l.direct != nil {
+		released := l.releaseDirect(r.successor)
+		if released {
+			return false, nil
+		}
 	}
 
 	r.unresolved = l.unresolved
-	if before != holder.Ended {
-		l.finish()
-	} else {
+	if alreadyEnded {
 		l.settle()
+	} else {
+		l.finish()
 	}
+
 	if !l.releasing {
 		err := l.holder.Err()
 		if errors.Is(err, leases.ErrExpired) {
-			err = fmt.Errorf("%w: %w",
-				&leases.NotHeldError{Name: l.Name(), Token: l.holder.Token(), Reason: leases.ReasonExpired}, err)
+			notHeld := &leases.NotHeldError{Name: l.Name(), Token: l.holder.Token(), Reason: leases.ReasonExpired}
+			err = fmt.Errorf("%w: %w", notHeld, err)
 		}
 		return false, err
 	}
@@ -123,55 +136,76 @@ func (r *releaseCall) begin() (send bool, err error) {
 // background until the response is final or the lease must have expired.
 func (r *releaseCall) run(ctx context.Context) {
 	l := r.lease
+
 	tries := 0
 	if ctx.Err() == nil {
-		if err := r.firstTry(ctx); isFinal(err) {
+		err := r.firstTry(ctx)
+		if isFinal(err) {
 			l.released(err)
 			return
-		} else if ctx.Err() == nil {
+		}
+		if ctx.Err() == nil { // a try that the caller cut short needs no backoff
 			tries++
 		}
 	}
 
-	retry := *r
-	l.client.finalizeAsync(l, retry.send, l.released, leases.AddDrift(l.req.TTL)-l.client.clock.Now().Sub(r.began),
-		tries)
+	background := *r // a copy, so that only this path moves it to the heap
+	untilExpiry := leases.AddDrift(l.req.TTL) - l.client.clock.Now().Sub(r.began)
+	l.client.finalizeAsync(l, background.send, l.released, untilExpiry, tries)
 }
 
-// firstTry is sessionKeeper.call for send. In the common case it needs no context or timer.
+// firstTry sends the request once. A plain release in an asyncSession needs no context of its own.
 func (r *releaseCall) firstTry(ctx context.Context) error {
 	l := r.lease
-	timeout := requestTimeout(r.lease.req.TTL)
+	timeout := requestTimeout(l.req.TTL)
+
 	s, _, _ := l.sessions.current()
-	async, ok := s.(asyncSession)
-	if !ok || r.unresolved || !r.successor.IsZero() || !async.StartRelease(r.ref, func(err error) {
-		l.respond(response{err: err})
-	}) {
-		call := *r
-		err := l.sessions.call(ctx, timeout, call.send)
-		*r = call
-		return err
+	plainRelease := !r.unresolved && r.successor.IsZero()
+	if async, ok := s.(asyncSession); ok && plainRelease {
+		started := async.StartRelease(r.ref, func(err error) { l.respond(response{seq: releaseSeq, err: err}) })
+		if started {
+			return r.await(ctx, s, timeout)
+		}
 	}
 
-	var start time.Time
-	var limit time.Duration
+	call := *r // a copy, so that only this path moves it to the heap
+	err := l.sessions.call(ctx, timeout, call.send)
+	*r = call
+	return err
+}
+
+// await waits for the response to StartRelease. It starts a timer only if that is not there at once.
+func (r *releaseCall) await(ctx context.Context, s leases.Session, timeout time.Duration) error {
+	l := r.lease
+
+	var (
+		timerSet bool
+		start    time.Time     // valid if timerSet
+		limit    time.Duration // likewise
+	)
 	for {
 		in := l.takeInbox()
-		switch i := slices.IndexFunc(in.responses, func(r response) bool { return r.seq == 0 }); {
-		case i >= 0:
-			if limit != 0 {
+		if i := slices.IndexFunc(in.responses, response.isRelease); i >= 0 {
+			if timerSet {
 				l.client.timeouts.cancel(&l.timeout)
 			}
+
 			err := r.record(in.responses[i].err)
-			l.sessions.onResponse(s, err, limit == 0 || time.Since(start) <= timeout)
+			inTime := !timerSet || time.Since(start) <= timeout
+			l.sessions.onResponse(s, err, inTime)
 			return err
-		case limit == 0:
-			start, limit = time.Now(), l.sessions.adjustTimeout(timeout)
+		}
+
+		if !timerSet {
+			timerSet = true
+			start = time.Now()
+			limit = l.sessions.adjustTimeout(timeout)
 			l.client.timeouts.schedule(&l.timeout, r.began.Add(limit))
-		case in.timedOut && l.client.clock.Now().Sub(r.began) >= limit:
+		} else if in.timedOut && l.client.clock.Now().Sub(r.began) >= limit {
 			l.sessions.onTimeout(s, limit)
 			return r.record(leases.ErrUnknownOutcome)
 		}
+
 		if !l.wait(ctx) {
 			l.client.timeouts.cancel(&l.timeout)
 			return r.record(leases.ErrUnknownOutcome)
@@ -179,34 +213,43 @@ func (r *releaseCall) firstTry(ctx context.Context) error {
 	}
 }
 
-// send is the request for one try.
-func (r *releaseCall) send(ctx context.Context, s leases.Session) (err error) {
-	switch {
-	case r.done:
-	case r.successor.IsZero():
-		err = r.record(s.Release(ctx, r.ref))
-	default:
-		r.lease.transferred, err = s.Transfer(ctx, r.ref, r.successor)
-		err = r.record(err)
+// send makes one try: it ends the lease unless an earlier try has, and then withdraws the attempt if
+// needed.
+func (r *releaseCall) send(ctx context.Context, s leases.Session) error {
+	if !r.done {
+		var err error
+		if r.successor.IsZero() {
+			err = s.Release(ctx, r.ref)
+		} else {
+			r.lease.transferred, err = s.Transfer(ctx, r.ref, r.successor)
+		}
+		if err := r.record(err); err != nil {
+			return err
+		}
 	}
-	if err == nil && r.unresolved {
+
+	if r.unresolved {
 		return s.Withdraw(ctx, r.ref.Name, r.lease.req.Attempt)
 	}
-	return err
+	return nil
 }
 
 // record takes the result of a try, and returns nil if this or an earlier try ended the lease.
 func (r *releaseCall) record(err error) error {
 	notHeld, _ := errors.AsType[*leases.NotHeldError](err)
+
 	switch {
 	case err == nil:
-	case notHeld != nil && (notHeld.Reason == leases.ReasonReleased || notHeld.Reason == leases.ReasonTransferred):
-		r.lease.transferred = notHeld.Reason == leases.ReasonTransferred
-	case errors.Is(err, leases.ErrNotHeld) && r.maybeApplied:
+	case notHeld != nil && notHeld.Reason == leases.ReasonReleased: // by an earlier try
+		r.lease.transferred = false
+	case notHeld != nil && notHeld.Reason == leases.ReasonTransferred: // likewise
+		r.lease.transferred = true
+	case errors.Is(err, leases.ErrNotHeld) && r.maybeApplied: // presumably by a try without a response
 	default:
 		r.maybeApplied = r.maybeApplied || !hadNoEffect(err)
 		return err
 	}
+
 	r.done = true
 	return nil
 }
@@ -228,6 +271,7 @@ func (l *Lease) withBreakError(err error) error {
 	l.mu.Lock()
 	reason := l.holder.Err()
 	l.mu.Unlock()
+
 	switch {
 	case !errors.Is(reason, leases.ErrLost):
 		return err
@@ -244,21 +288,24 @@ func (l *Lease) withBreakError(err error) error {
 func (l *Lease) withdraw(unresolved bool) (held bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	before := l.holder.Stage()
-	needsRelease := l.holder.NeedsRelease()
-	if !l.holder.Withdraw(errWithdrawn) {
+	mayBeGranted := unresolved || before == holder.Confirming || l.holder.NeedsRelease()
+
+	withdrawn := l.holder.Withdraw(errWithdrawn)
+	if !withdrawn {
 		return true
 	}
 	if before != l.holder.Stage() {
 		l.finish()
 	}
-	if !unresolved && before != holder.Confirming && !needsRelease {
+
+	if !mayBeGranted {
 		l.client.settle(l, nil)
 		return false
 	}
 
-	l.client.finalize(l, func(ctx context.Context, s leases.Session) error {
-		return s.Withdraw(ctx, l.Name(), l.req.Attempt)
-	}, func(err error) { l.client.settle(l, err) })
+	send := func(ctx context.Context, s leases.Session) error { return s.Withdraw(ctx, l.Name(), l.req.Attempt) }
+	l.client.finalize(l, send, func(err error) { l.client.settle(l, err) })
 	return false
 }

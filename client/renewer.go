@@ -17,11 +17,12 @@ import (
 const (
 	// maxBatch is the maximum number of leases per request.
 	maxBatch = 1024
-	// mergeDelay is the time in which all batches that waited for a session notice it.
+	// mergeDelay is long enough for all batches that waited for a session to notice that it is open.
 	mergeDelay = 2 * time.Millisecond
 	// A hypervisor can pause a machine with its clocks, and afterwards correct only the time of day. Leases may then
 	// have expired unnoticed, so all are renewed within stepInterval of a forward step of at least minStep.
-	minStep, stepInterval = time.Second, time.Second / 2
+	minStep      = time.Second
+	stepInterval = time.Second / 2
 )
 
 var processStart = time.Now()
@@ -29,11 +30,21 @@ var processStart = time.Now()
 // timeOfDaySteps returns the sum of the steps that the time of day has made in this process.
 func timeOfDaySteps() time.Duration {
 	now := time.Now()
+	// Round(0) strips the monotonic reading, so this compares the wall clock with the monotonic one.
 	return now.Round(0).Sub(processStart) - now.Sub(processStart)
 }
 
-// renewer renews a client's leases in batches, and reclaims them after a takeover. Batches run
-// concurrently, so a slow request does not delay the others.
+// renewer keeps a client's leases alive. A goroutine for each would be simpler, but a client may hold
+// many thousands. The renewer instead keeps them in one timer queue, and renews those that are due in a
+// batch. Batches run concurrently, so a slow request does not delay the others.
+//
+// After a takeover, in which the surviving members continue without the old leader, the cluster may
+// not know a lease. It then answers with a leases.GraceError, and the renewer reclaims the lease: it
+// describes the lease to the cluster, which accepts it during a grace period. Each takeover has a
+// higher epoch.
+//
+// A lease that is being renewed is either in the queue or in one batch, and every path through a batch
+// schedules it again unless it has ended. The renewer does not watch for expiry; Client.deadlines does.
 type renewer struct {
 	client *Client
 
@@ -42,14 +53,14 @@ type renewer struct {
 	epoch uint32     // latest takeover logged
 
 	steps     func() time.Duration // tests replace it
-	lastSteps time.Duration
+	lastSteps time.Duration        // the result of steps at the last timer
 }
 
 // renewal is a lease's renewal schedule.
 type renewal struct {
 	timerEntry
-	active bool
-	merged bool // see merge
+	active bool // between add and remove
+	merged bool // merge has put off the next try
 	tries  int  // consecutive failures
 }
 
@@ -77,6 +88,7 @@ func (l *Lease) renewDelay() time.Duration {
 func (r *renewer) add(l *Lease, at clock.Instant) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	l.renewal.active = true
 	r.due.schedule(&l.renewal.timerEntry, at)
 }
@@ -85,6 +97,7 @@ func (r *renewer) add(l *Lease, at clock.Instant) {
 func (r *renewer) remove(l *Lease) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	l.renewal.active = false
 	r.due.remove(&l.renewal.timerEntry)
 }
@@ -106,14 +119,17 @@ func (r *renewer) onTimer() {
 func (r *renewer) popDue(now clock.Instant) map[*sessionKeeper][]*Lease {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
+	// If the time of day has jumped ahead, all leases are due.
 	cutoff := now
-	batches := map[*sessionKeeper][]*Lease{}
 	steps := r.steps()
 	if steps-r.lastSteps >= minStep {
 		cutoff = now.Add(leases.MaxTTL)
 	}
 
 	r.lastSteps = steps
+
+	batches := map[*sessionKeeper][]*Lease{}
 	for t := r.due.popDue(cutoff); t != nil; t = r.due.popDue(cutoff) {
 		if len(batches) == 0 {
 			cutoff = max(cutoff, now.Add(t.lease.currentInterval()/4))
@@ -134,24 +150,30 @@ func (r *renewer) renew(b renewBatch) {
 	}
 }
 
-// renewBatch is a renewal if epoch is zero, and otherwise a reclaim in that epoch.
+// renewBatch is a request to renew or reclaim leases that share a sessionKeeper.
 type renewBatch struct {
-	epoch  uint32
-	leases []*Lease
+	epoch  uint32   // the epoch to reclaim them in; zero for a renewal
+	leases []*Lease // never empty
 }
+
+func (b renewBatch) isReclaim() bool { return b.epoch != 0 }
 
 // call sends a batch, applies the results and returns the leases that must be reclaimed.
 func (r *renewer) call(b renewBatch) []renewBatch {
 	c := r.client
+	sessions := b.leases[0].sessions
+
 	minTTL := b.leases[0].req.TTL
-	maxTTL := b.leases[0].req.TTL
+	maxTTL := minTTL
 	for _, l := range b.leases {
-		minTTL, maxTTL = min(minTTL, l.req.TTL), max(maxTTL, l.req.TTL)
+		minTTL = min(minTTL, l.req.TTL)
+		maxTTL = max(maxTTL, l.req.TTL)
 	}
 
 	// After the longest TTL, every held lease in the batch has expired anyway.
 	ctx, cancel := withTimeout(c.ctx, maxTTL)
 	defer cancel()
+
 	s := r.connect(ctx, b, requestTimeout(minTTL))
 	if s == nil {
 		return nil
@@ -159,22 +181,25 @@ func (r *renewer) call(b renewBatch) []renewBatch {
 
 	sent := c.clock.Now()
 	var included []*Lease
-	var results []error
-	err := b.leases[0].sessions.extend(ctx, s, minTTL, func(ctx context.Context, s leases.Session) error {
-		sent = c.clock.Now() // after any wait, but before sending
+	var results []error // one for each included lease, or none if the whole request failed
+	err := sessions.extend(ctx, s, minTTL, func(ctx context.Context, s leases.Session) error {
+		// The new deadlines count from here: after any wait, but before sending.
+		sent = c.clock.Now()
 		included = r.ready(b)
 		if len(included) == 0 {
 			return nil
 		}
-		var err error
-		if results, err = b.send(ctx, s, included); err != nil {
-			results = nil
+
+		received, err := b.send(ctx, s, included)
+		if err != nil {
 			return err
 		}
+
+		results = received
 		return allTransient(results)
 	})
+	sessions.setRenewInterval(s, c.clock.Now().Sub(sent))
 
-	b.leases[0].sessions.setRenewInterval(s, c.clock.Now().Sub(sent))
 	if len(results) == 0 && err != nil {
 		r.renewFailed(sent, err, b.leases...)
 		return nil
@@ -182,47 +207,58 @@ func (r *renewer) call(b renewBatch) []renewBatch {
 	return r.applyResults(b.epoch, sent, included, results)
 }
 
-// connect returns the session in which to send b as one request. Otherwise it reschedules the leases or starts
-// a renewal for each part of b, and returns nil.
+// connect returns the session in which to send b as one request. Otherwise it reschedules the leases
+// or starts a renewal for each part of b, and returns nil.
 func (r *renewer) connect(ctx context.Context, b renewBatch, timeout time.Duration) leases.Session {
 	c := r.client
 	sessions := b.leases[0].sessions
 	began := c.clock.Now()
-	s, _, err := sessions.current()
+
+	s, _, _ := sessions.current()
 	if s == nil {
+		var err error
 		s, err = sessions.getWithin(ctx, 2*timeout)
-		if err == nil && sessions.callsOf(s) != nil && r.merge(b.leases) {
+		if err != nil {
+			r.renewFailed(began, err, b.leases...)
 			return nil
 		}
-	}
 
-	var parts [][]*Lease
-	if err == nil {
-		parts, err = sessions.split(ctx, s, timeout, b.leases)
-	}
-
-	switch {
-	case err != nil:
-		r.renewFailed(began, err, b.leases...)
-	case len(parts) == 1:
-		return s
-	default:
-		for _, part := range parts {
-			c.spawn(func() { r.renew(renewBatch{b.epoch, part}) })
+		if inFallback := sessions.callsOf(s) != nil; inFallback {
+			merged := r.merge(b.leases)
+			if merged {
+				return nil
+			}
 		}
+	}
+
+	parts, err := sessions.split(ctx, s, timeout, b.leases)
+	if err != nil {
+		r.renewFailed(began, err, b.leases...)
+		return nil
+	}
+	if len(parts) == 1 {
+		return s
+	}
+
+	for _, part := range parts {
+		c.spawn(func() { r.renew(renewBatch{epoch: b.epoch, leases: part}) })
 	}
 	return nil
 }
 
-// merge puts leases into one batch with all others that waited for the same session. Each batch may need a
-// request for every shard. It returns false if it has done so since the last try, because it has no backoff.
+// merge puts off a batch that has waited for a session, so that it forms one batch with all others
+// that did. That matters in fallback mode, where each batch may need a request for every shard of the
+// arbiter. It returns false if the batch was already put off since its last try, because merging has
+// no backoff and could otherwise repeat forever.
 func (r *renewer) merge(batch []*Lease) bool {
 	at := r.client.clock.Now().Add(mergeDelay)
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if batch[0].renewal.merged {
 		return false
 	}
+
 	for _, l := range batch {
 		r.schedule(l, at)
 		l.renewal.merged = true
@@ -235,11 +271,13 @@ func (r *renewer) ready(b renewBatch) (included []*Lease) {
 	for _, l := range b.leases {
 		event := (*holder.Holder).Renew
 		want := holder.Send
-		if b.epoch != 0 {
+		if b.isReclaim() {
 			event = reclaim(b.epoch)
 			want = holder.SendReclaim
 		}
-		if l.step(event) == want {
+
+		action := l.step(event)
+		if action == want {
 			included = append(included, l)
 		} else {
 			r.scheduleRetry(l, r.client.clock.Now())
@@ -255,7 +293,7 @@ func reclaim(epoch uint32) func(*holder.Holder, clock.Instant) holder.Action {
 
 // send returns one result per lease.
 func (b renewBatch) send(ctx context.Context, s leases.Session, included []*Lease) (results []error, err error) {
-	if b.epoch == 0 {
+	if !b.isReclaim() {
 		held := make([]leases.Ref, len(included))
 		for i, l := range included {
 			held[i] = leases.Ref{Name: l.Name(), Token: l.Token()}
@@ -287,9 +325,7 @@ func allTransient(results []error) error {
 }
 
 // applyResults updates each lease and returns those that must be reclaimed, grouped by epoch.
-func (r *renewer) applyResults(
-	epoch uint32, sent clock.Instant, included []*Lease, results []error,
-) (todo []renewBatch) {
+func (r *renewer) applyResults(epoch uint32, sent clock.Instant, included []*Lease, results []error) []renewBatch {
 	byEpoch := map[uint32][]*Lease{}
 	for i, l := range included {
 		err := results[i]
@@ -299,7 +335,7 @@ func (r *renewer) applyResults(
 		case errors.Is(err, leases.ErrNotHeld):
 			l.step(func(h *holder.Holder, now clock.Instant) holder.Action { return h.Rejected(err, now) })
 		default:
-			if later := l.reclaimEpoch(err, epoch); later != 0 {
+			if later, ok := l.reclaimEpoch(err, epoch); ok {
 				byEpoch[later] = append(byEpoch[later], l)
 			} else {
 				r.renewFailed(sent, err, l)
@@ -307,22 +343,25 @@ func (r *renewer) applyResults(
 		}
 	}
 
+	var reclaims []renewBatch
 	for epoch, all := range byEpoch {
-		b := renewBatch{epoch, all}
+		b := renewBatch{epoch: epoch, leases: all}
 		r.logTakeover(b)
-		todo = append(todo, b)
+		reclaims = append(reclaims, b)
 	}
-	return todo
+	return reclaims
 }
 
-// reclaimEpoch returns the epoch in which to reclaim l. It returns 0 unless err reports a takeover
+// reclaimEpoch returns the epoch in which to reclaim l. It returns false unless err reports a takeover
 // later than sentEpoch and l can still be reclaimed.
-func (l *Lease) reclaimEpoch(err error, sentEpoch uint32) uint32 {
-	var grace *leases.GraceError
-	if !errors.As(err, &grace) || grace.Epoch <= sentEpoch || l.step(reclaim(grace.Epoch)) != holder.SendReclaim {
-		return 0
+func (l *Lease) reclaimEpoch(err error, sentEpoch uint32) (uint32, bool) {
+	grace, ok := errors.AsType[*leases.GraceError](err)
+	if !ok || grace.Epoch <= sentEpoch {
+		return 0, false
 	}
-	return grace.Epoch
+
+	action := l.step(reclaim(grace.Epoch))
+	return grace.Epoch, action == holder.SendReclaim
 }
 
 // logTakeover logs each takeover once.
@@ -331,6 +370,7 @@ func (r *renewer) logTakeover(b renewBatch) {
 	isNew := b.epoch > r.epoch
 	r.epoch = max(r.epoch, b.epoch)
 	r.mu.Unlock()
+
 	if isNew {
 		r.client.log.Info("reclaiming leases after a takeover", "epoch", b.epoch)
 	}
@@ -338,8 +378,8 @@ func (r *renewer) logTakeover(b renewBatch) {
 
 // renewed handles a successful renewal or reclaim.
 func (r *renewer) renewed(l *Lease, sent clock.Instant) {
-	v := l.step(func(h *holder.Holder, now clock.Instant) holder.Action { return h.Renewed(sent, now) })
-	if v == holder.Send {
+	action := l.step(func(h *holder.Holder, now clock.Instant) holder.Action { return h.Renewed(sent, now) })
+	if action == holder.Send {
 		r.scheduleRetry(l, sent) // the response was too late to confirm the grant
 		return
 	}
@@ -357,6 +397,7 @@ func (r *renewer) renewFailed(sent clock.Instant, err error, failed ...*Lease) {
 func (r *renewer) scheduleNext(l *Lease, sent clock.Instant) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	l.renewal.tries = 0
 	r.schedule(l, sent.Add(l.renewDelay()))
 }
@@ -365,11 +406,12 @@ func (r *renewer) scheduleNext(l *Lease, sent clock.Instant) {
 func (r *renewer) scheduleRetry(l *Lease, tried clock.Instant) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	l.renewal.tries++
 	r.schedule(l, tried.Add(backoff(l.renewal.tries, requestTimeout(l.req.TTL))))
 }
 
-// schedule requires mu to be held.
+// schedule puts l back into the queue. The caller must hold mu.
 func (r *renewer) schedule(l *Lease, at clock.Instant) {
 	l.renewal.merged = false
 	if l.renewal.active { // false if l was removed while its request was in flight

@@ -17,15 +17,18 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// retrier retries a call across nodes until it completes or its context ends. It is not safe for
-// concurrent use.
+// retrier repeats a call that needs no session, such as a read, a watch or a request for a run
+// record, until it completes or its context ends. The backend chooses a node for each try. The
+// retrier adds the timeouts and the backoff, warns about a long outage, and keeps the failure that
+// best explains it, because "context deadline exceeded" alone would tell the user nothing. It is not
+// safe for concurrent use.
 type retrier struct {
 	client   *Client
 	op       string          // describes the call in errors and logs
 	lastErr  error           // last failure that was not caused by the caller's deadline
 	slow     bool            // see withSlowRetry
-	lifetime context.Context // ends retryCall; by default, when Close starts
-	received bool            // the current try has received data
+	lifetime context.Context // retryCall ends with it; if nil, it ends when Close starts
+	received bool            // the current try is a stream that has received an item
 }
 
 // maxTryTimeout is longer than a transport waits for one node.
@@ -38,39 +41,54 @@ var errStopped = errors.New("iteration stopped")
 func (r *retrier) run(ctx context.Context, try func(limit time.Duration) (done bool, err error)) error {
 	c := r.client
 	var failing outage
-	for n := 0; ; n++ {
-		sleep(ctx, c.clock, backoff(n, maxRequestTimeout))
+
+	for failures := 0; ; failures++ {
+		sleep(ctx, c.clock, backoff(failures, maxRequestTimeout))
 		if ctx.Err() != nil {
 			return canceledError(ctx, r.op, r.lastErr)
 		}
+
 		r.received = false
 		start := c.clock.Now()
 		late := nearDeadline(ctx)
-		limit := tryTimeout(n)
-		if r.slow && n > 0 {
+		limit := tryTimeout(failures)
+		if r.slow && failures > 0 {
 			limit = maxTryTimeout
 		}
+
 		done, err := try(limit)
-		switch {
-		case err == errStopped:
+		if err == errStopped {
 			return nil
-		case done:
+		}
+		if done {
 			return err
-		case r.slow && n <= 1 && hasNextStep(err), ctx.Err() == nil && (n == 0 || r.lastErr == nil || !late):
+		}
+
+		// The error of a try that ctx cut short, or that had little time, says less than an earlier one.
+		// See withSlowRetry for the exception.
+		advises := r.slow && failures <= 1 && hasNextStep(err)
+		informative := failures == 0 || r.lastErr == nil || !late
+		if advises {
+			r.lastErr = err
+		} else if ctx.Err() == nil && informative {
 			r.lastErr = err
 		}
-		c.log.Debug("retrying", "op", r.op, "try", n, "err", err)
+
+		c.log.Debug("retrying", "op", r.op, "try", failures, "err", err)
 		if r.received {
 			failing = outage{}
 		} else if ctx.Err() == nil && failing.shouldWarn(start, c.clock.Now()) {
 			c.log.Warn("waiting for the cluster; retrying", "op", r.op, "err", err)
 		}
+
+		// A stream that has worked for a while starts its backoff over.
 		if r.received && c.clock.Now().Sub(start) > maxRequestTimeout {
-			n = 0
+			failures = 0
 		}
 	}
 }
 
+// hasNextStep reports whether err tells the user what to do; see errs.Errorf.
 func hasNextStep(err error) bool {
 	_, next := errs.Split(err)
 	return next != ""
@@ -81,14 +99,20 @@ type outage struct {
 	warnAt clock.Instant
 }
 
+const (
+	firstWarningDelay = 3 * time.Second // longer than an election normally takes
+	warningInterval   = time.Minute
+)
+
 // shouldWarn records a failed try that began at start. It returns true once the failures have lasted
-// longer than an election normally does, and then once a minute.
+// for firstWarningDelay, and then once per warningInterval.
 func (o *outage) shouldWarn(start, now clock.Instant) bool {
-	o.warnAt = cmp.Or(o.warnAt, start.Add(3*time.Second))
+	o.warnAt = cmp.Or(o.warnAt, start.Add(firstWarningDelay))
 	if now.Before(o.warnAt) {
 		return false
 	}
-	o.warnAt = now.Add(time.Minute)
+
+	o.warnAt = now.Add(warningInterval)
 	return true
 }
 
@@ -108,41 +132,43 @@ func withTimeout(ctx context.Context, d time.Duration) (context.Context, context
 }
 
 // stream runs a streaming call and passes each item to deliver. It returns errStopped if deliver
-// returns false. A nonzero limit is the timeout for the first item, which detects hung nodes. The
+// returns false. limit is the timeout for the first item, which detects hung nodes. The
 // call runs in its own goroutine, so that Close never waits for the caller's loop body.
 func stream[T any](
-	ctx context.Context, t *retrier, limit time.Duration, call func(context.Context, func(T) error) error,
+	ctx context.Context, r *retrier, limit time.Duration, call func(context.Context, func(T) error) error,
 	deliver func(T) bool,
 ) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	items := make(chan T)
+	forward := func(item T) error {
+		select {
+		case items <- item:
+			return nil
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+
 	ended := make(chan error, 1)
-	if !t.client.spawn(func() {
-		ended <- call(ctx, func(x T) error {
-			select {
-			case items <- x:
-				return nil
-			case <-ctx.Done():
-				return context.Cause(ctx)
-			}
-		})
-	}) {
+	started := r.client.spawn(func() { ended <- call(ctx, forward) })
+	if !started {
 		return errClosed
 	}
 
 	var timeout <-chan time.Time
-	if limit > 0 {
+	if limit != noTimeout {
 		timeout = time.After(limit)
 	}
 
 	for {
 		select {
-		case x := <-items:
+		case item := <-items:
 			timeout = nil
-			t.received = true
-			t.lastErr = nil
-			if !deliver(x) {
+			r.received = true
+			r.lastErr = nil
+			if !deliver(item) {
 				return errStopped
 			}
 		case err := <-ended:
@@ -155,6 +181,9 @@ func stream[T any](
 	}
 }
 
+// noTimeout lets stream wait for the first item until its context ends.
+const noTimeout time.Duration = 0
+
 // withRetry repeats call until it succeeds, fails permanently or ctx ends. op prefixes the error.
 func withRetry[T any](
 	ctx context.Context, c *Client, op string, call func(context.Context) (T, error),
@@ -162,30 +191,44 @@ func withRetry[T any](
 	return retryCall(ctx, &retrier{client: c, op: op}, call)
 }
 
-// withSlowRetry is withRetry for a request that may make many calls to the arbiter. The first try is short,
-// because only its node may have a slow link. Later ones must not be abandoned halfway, so the transport detects a
-// hung node. They may last until ctx ends. The second one's error is reported even then, if it says what to do.
+// withSlowRetry is withRetry for a request that may make many calls to the arbiter. The first try
+// still has a short timeout, in case only its node has a slow link. Later tries get maxTryTimeout, so
+// that they are not abandoned halfway, and rely on the transport to detect a hung node. Such a try
+// may last until ctx ends. The error of the first or second is reported even then, if it says what to
+// do.
 func withSlowRetry[T any](ctx context.Context, c *Client, op string, call func(context.Context) (T, error)) (T, error) {
 	return retryCall(ctx, &retrier{client: c, op: op, slow: true}, call)
 }
 
-func retryCall[T any](ctx context.Context, t *retrier, call func(context.Context) (T, error)) (result T, err error) {
-	ctx, cancel := mergeCancel(ctx, cmp.Or(t.lifetime, t.client.callsCtx))
+// retryCall is withRetry with the settings of r.
+func retryCall[T any](ctx context.Context, r *retrier, call func(context.Context) (T, error)) (T, error) {
+	ctx, cancel := mergeCancel(ctx, cmp.Or(r.lifetime, r.client.callsCtx))
 	defer cancel()
-	t.lastErr = &leases.UnavailableError{Reason: "no node has responded yet"}
-	err = t.run(ctx, func(limit time.Duration) (done bool, err error) {
+
+	r.lastErr = &leases.UnavailableError{Reason: "no node has responded yet"}
+
+	var result T
+	err := r.run(ctx, func(limit time.Duration) (done bool, err error) {
 		limited, cancel := withTimeout(ctx, limit)
 		defer cancel()
+
 		result, err = call(limited)
-		return err == nil || isPermanent(err, leases.ErrExhausted, leases.ErrNotHeld, ErrGap, runs.ErrPaused), err
+		done = err == nil || isPermanent(err, leases.ErrExhausted, leases.ErrNotHeld, ErrGap, runs.ErrPaused)
+		return done, err
 	})
 	return result, err
 }
 
-// isPermanent reports whether a retry would fail in the same way.
+// isPermanent reports whether a retry would fail in the same way, or err matches one of also.
 func isPermanent(err error, also ...error) bool {
-	return !peers.NeedsArbiter(err) && errs.IsAny(err, leases.ErrInvalid, leases.ErrClosed, leases.ErrMissed,
-		checkpoints.ErrStale, checkpoints.ErrStateLost, peers.ErrUnconfirmed) || errs.IsAny(err, also...)
+	if errs.IsAny(err, also...) {
+		return true
+	}
+	if peers.NeedsArbiter(err) { // the arbiter may return
+		return false
+	}
+	return errs.IsAny(err, leases.ErrInvalid, leases.ErrClosed, leases.ErrMissed,
+		checkpoints.ErrStale, checkpoints.ErrStateLost, peers.ErrUnconfirmed)
 }
 
 // canceledError returns the error for an operation whose context ended. lastErr may be nil.

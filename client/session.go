@@ -15,6 +15,15 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
+// A session is a connection to the node that grants leases: usually the leader, or for a name such as
+// "@jobs/42", the delegate of its domain. Leases do not depend on it, so the client may drop a
+// session at any time and open another. This file decides when to do that.
+//
+// A hung node looks like a slow one, and the client must leave it early enough to renew elsewhere.
+// But if all clients leave a node that is only busy, their reconnections make the overload worse.
+// Timeouts are therefore a small part of the TTL, and grow while there are signs of load or of a slow
+// network.
+
 const (
 	// maxRequestTimeout limits the wait for a response before the client tries another node. A hung
 	// leader does not close its connections.
@@ -27,6 +36,10 @@ const (
 	// minOpenTimeout leaves time for the several round trips needed to open a session.
 	minOpenTimeout = 250 * time.Millisecond
 
+	// maxDoublings limits how often a timeout doubles after consecutive failures.
+	maxDoublings = 4
+
+	// The delay between tries is random, with a limit that doubles from backoffBase to backoffCap.
 	backoffBase = 20 * time.Millisecond
 	backoffCap  = time.Second
 	// maxFailoverBackoff limits how long a client may sleep after service has resumed.
@@ -50,10 +63,14 @@ func backoff(n int, limit time.Duration) time.Duration {
 
 // isDefinite reports whether err is the server's decision, as opposed to a transient failure.
 func isDefinite(err error) bool {
-	return isFinal(err) || aboveCeiling(err) || !errors.Is(err, leases.ErrUnknownOutcome) &&
+	if isFinal(err) || aboveCeiling(err) {
+		return true
+	}
+	return !errors.Is(err, leases.ErrUnknownOutcome) &&
 		errs.IsAny(err, leases.ErrHeld, leases.ErrExhausted, leases.ErrGrace)
 }
 
+// aboveCeiling reports whether err says that the TTL is longer than the cluster allows at present.
 func aboveCeiling(err error) bool {
 	_, ok := errors.AsType[*leases.CeilingError](err)
 	return ok
@@ -64,14 +81,18 @@ func atLimit(err error) bool { return aboveCeiling(err) || errors.Is(err, leases
 
 // isFinal reports whether a retry would get the same response.
 func isFinal(err error) bool {
-	return err == nil ||
-		!errors.Is(err, leases.ErrUnknownOutcome) && errs.IsAny(err, leases.ErrNotHeld, leases.ErrInvalid)
+	if err == nil {
+		return true
+	}
+	return !errors.Is(err, leases.ErrUnknownOutcome) && errs.IsAny(err, leases.ErrNotHeld, leases.ErrInvalid)
 }
 
 // hadNoEffect reports whether err proves that the request changed nothing.
 func hadNoEffect(err error) bool {
-	return err != nil && !errors.Is(err, leases.ErrUnknownOutcome) &&
-		(isDefinite(err) || errs.IsAny(err, leases.ErrUnavailable, leases.ErrNotLeader, leases.ErrNoQuorum))
+	if err == nil || errors.Is(err, leases.ErrUnknownOutcome) {
+		return false
+	}
+	return isDefinite(err) || errs.IsAny(err, leases.ErrUnavailable, leases.ErrNotLeader, leases.ErrNoQuorum)
 }
 
 // errTimeout is preallocated because every request needs a timeout cause.
@@ -80,12 +101,13 @@ var errTimeout = errors.New("request timed out")
 // request makes one call on a session.
 type request func(ctx context.Context, s leases.Session) error
 
-// sessionKeeper keeps a session open to the serving node or to one domain's delegate, and replaces
-// it after failures.
+// sessionKeeper keeps a session open to the serving node or to one domain's delegate, and replaces it
+// after failures. It opens one only on demand, and all callers share it. At most one open or close is
+// pending at a time, and session is nil while one is. It is safe for concurrent use.
 type sessionKeeper struct {
 	client *Client
-	domain string
-	leases int // unsettled leases that use it; guarded by Client.mu
+	domain string // empty for replicated names
+	leases int    // unsettled leases that use it; guarded by Client.mu
 	direct directPath
 
 	fallback      atomic.Pointer[fallbackCalls] // of the latest session, or nil
@@ -100,7 +122,7 @@ type sessionKeeper struct {
 	closed          bool           // the last open found the backend closed, misconfigured or full
 	transientErrors int            // consecutive transient errors
 	timeouts        int            // consecutive sessions that timed out
-	replacing       bool           // a session has ended
+	replacing       bool           // a session has ended, so the next one is not the first
 	busyUntil       time.Time      // the end of the last busyPeriod
 }
 
@@ -135,6 +157,7 @@ func (k *sessionKeeper) idle() bool {
 		return false
 	}
 	defer k.mu.Unlock()
+
 	if k.session == nil {
 		return k.opening == nil
 	}
@@ -147,7 +170,7 @@ func (k *sessionKeeper) idle() bool {
 	}
 }
 
-// lastFailure returns why there is no session, and whether the backend is closed.
+// lastFailure returns why there is no session, and whether it is pointless to wait for one.
 func (k *sessionKeeper) lastFailure() (reason error, closed bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -160,6 +183,7 @@ func (k *sessionKeeper) current() (leases.Session, <-chan struct{}, error) {
 	k.mu.Lock()
 	s := k.session
 	k.mu.Unlock()
+
 	if s != nil {
 		select {
 		case <-s.Done():
@@ -171,13 +195,16 @@ func (k *sessionKeeper) current() (leases.Session, <-chan struct{}, error) {
 
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if k.session != nil {
+
+	if k.session != nil { // it was opened while mu was released
 		return k.session, nil, nil
 	}
+
 	if k.opening == nil {
 		tried := make(chan struct{})
 		failed := k.failed
-		if !k.client.spawn(func() { k.open(tried, failed) }) {
+		started := k.client.spawn(func() { k.open(tried, failed) })
+		if !started {
 			return nil, nil, errClosed
 		}
 		k.opening = tried
@@ -188,39 +215,25 @@ func (k *sessionKeeper) current() (leases.Session, <-chan struct{}, error) {
 // open tries once to open a session. All waiters share the try, so it uses none of their contexts.
 func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 	defer close(tried)
-	timeout := k.client.shortestTimeout()
-	start := k.client.clock.Now()
-	sleep(k.client.ctx, k.client.clock, backoff(failed, min(timeout, maxFailoverBackoff)))
+
+	c := k.client
+	timeout := c.shortestTimeout()
+	start := c.clock.Now()
+	sleep(c.ctx, c.clock, backoff(failed, min(timeout, maxFailoverBackoff)))
+
 	// Raise the timeout after each failure, in case the network is just slow.
-	limit := min(maxRequestTimeout, max(timeout, minOpenTimeout)<<min(failed, 4))
-	ctx, cancel := withTimeout(k.client.ctx, limit)
+	limit := min(maxRequestTimeout, max(timeout, minOpenTimeout)<<min(failed, maxDoublings))
+	ctx, cancel := withTimeout(c.ctx, limit)
 	defer cancel()
-	s, err := k.client.backend.Open(ctx, k.client.session, k.domain, k.client.handleEvent)
+
+	s, err := c.backend.Open(ctx, c.session, k.domain, c.handleEvent)
 
 	k.mu.Lock()
 	defer k.mu.Unlock()
+
 	k.opening = nil
 	if err != nil {
-		switch {
-		case ctx.Err() == nil || errors.Is(err, leases.ErrUnavailable):
-		case errs.IsAny(err, leases.ErrNotLeader, leases.ErrNoQuorum, leases.ErrWrongCluster):
-			// The backend's error already explains the timeout, so add the sentinel without text.
-			err = errs.Errorf(errors.Join(err, leases.ErrUnavailable), "%v", err)
-		default:
-			err = errs.Errorf(errors.Join(leases.ErrUnavailable, err), "cannot reach a serving node within %v: %v",
-				limit, err)
-		}
-		k.failed++
-		k.err, k.closed = err, errs.IsAny(err, leases.ErrClosed, leases.ErrInvalid) ||
-			(k.domain != "" || !k.replacing) && errors.Is(err, leases.ErrExhausted)
-		level := slog.LevelDebug
-		if k.failed == 1 {
-			level = slog.LevelInfo
-		}
-		k.client.log.Log(ctx, level, "failed to connect to a serving node", "try", k.failed, "err", err)
-		if k.client.ctx.Err() == nil && k.outage.shouldWarn(start, k.client.clock.Now()) {
-			k.client.log.Warn("waiting for a coordd node"+k.client.hint, "err", err)
-		}
+		k.openFailed(ctx, explainOpenError(ctx, err, limit), start)
 		return
 	}
 
@@ -228,18 +241,61 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 	k.failed = 0
 	k.outage = outage{}
 	k.closed = false
-	if k.replacing {
+	if k.replacing { // after a failover, all other clients are reconnecting too
 		k.busyUntil = time.Now().Add(busyPeriod)
 	}
 
 	k.setDirect(s)
 	k.setRenewInterval(s, 0)
 	k.fallback.Store(newFallbackCalls(s))
-	k.client.log.Debug("connected", "node", s.Info().Node)
+	c.log.Debug("connected", "node", s.Info().Node)
 }
 
-// setRenewInterval adopts the node's request for early renewals, given the duration of the latest one. After a slow
-// one, they could add to an overload that the node does not see.
+// explainOpenError makes err match leases.ErrUnavailable if ctx, whose timeout was limit, has ended.
+func explainOpenError(ctx context.Context, err error, limit time.Duration) error {
+	if ctx.Err() == nil || errors.Is(err, leases.ErrUnavailable) {
+		return err
+	}
+
+	// These errors already explain the timeout, so add the sentinel without text.
+	if errs.IsAny(err, leases.ErrNotLeader, leases.ErrNoQuorum, leases.ErrWrongCluster) {
+		return errs.Errorf(errors.Join(err, leases.ErrUnavailable), "%v", err)
+	}
+	return errs.Errorf(errors.Join(leases.ErrUnavailable, err), "cannot reach a serving node within %v: %v", limit, err)
+}
+
+// openFailed records and logs the failure of an open that began at start. The caller must hold mu.
+func (k *sessionKeeper) openFailed(ctx context.Context, err error, start clock.Instant) {
+	c := k.client
+
+	// A client that has had a session to the serving node may hold leases, so it keeps trying a full one.
+	reconnecting := k.domain == "" && k.replacing
+	refused := !reconnecting && errors.Is(err, leases.ErrExhausted)
+
+	k.failed++
+	k.err = err
+	k.closed = refused || errs.IsAny(err, leases.ErrClosed, leases.ErrInvalid)
+
+	level := slog.LevelDebug
+	if k.failed == 1 {
+		level = slog.LevelInfo
+	}
+
+	c.log.Log(ctx, level, "failed to connect to a serving node", "try", k.failed, "err", err)
+
+	if c.ctx.Err() != nil {
+		return
+	}
+
+	warn := k.outage.shouldWarn(start, c.clock.Now())
+	if warn {
+		c.log.Warn("waiting for a coordd node"+c.hint, "err", err)
+	}
+}
+
+// setRenewInterval adopts the shorter renewal interval that a node with few clients asks for. took is
+// the duration of the latest renewal. If that was slow, the keeper ignores the request, because more
+// renewals could add to an overload that the node does not see.
 func (k *sessionKeeper) setRenewInterval(s leases.Session, took time.Duration) {
 	interval := s.Info().RenewInterval
 	if took > interval/4 {
@@ -263,14 +319,20 @@ func (k *sessionKeeper) call(ctx context.Context, d time.Duration, r request) er
 func (k *sessionKeeper) callOn(ctx context.Context, s leases.Session, d time.Duration, r request) error {
 	limited, cancel := context.WithTimeoutCause(ctx, k.adjustTimeout(d), errTimeout)
 	defer cancel()
+
 	start := time.Now() // same clock as the timeout
 	err := r(limited, s)
 	took := time.Since(start)
+
 	switch {
-	case err == nil || ctx.Err() == nil && limited.Err() == nil:
-		k.onResponse(s, err, k.recordLatency(took, d))
-	case ctx.Err() == nil:
-		k.onTimeout(s, took)
+	case err != nil && ctx.Err() != nil: // the caller gave up, which says nothing about the node
+	case err != nil && limited.Err() != nil:
+		if ctx.Err() == nil { // the caller may have given up just now
+			k.onTimeout(s, took)
+		}
+	default:
+		inTime := k.recordLatency(took, d)
+		k.onResponse(s, err, inTime)
 	}
 	return err
 }
@@ -280,6 +342,7 @@ func (k *sessionKeeper) getWithin(ctx context.Context, d time.Duration) (leases.
 	if s, _, err := k.current(); s != nil || err != nil {
 		return s, err
 	}
+
 	ctx, cancel := withTimeout(ctx, d)
 	defer cancel()
 	return k.get(ctx)
@@ -301,21 +364,25 @@ func (k *sessionKeeper) callUntilFinal(ctx context.Context, d time.Duration, r r
 	}
 }
 
-// adjustTimeout doubles d for each recent timeout, so that a slow network is not mistaken for a
-// hung node forever. It allows up to 3*d while a node with many clients may be busy. If they all gave up,
+// adjustTimeout doubles d for each recent timeout, so that a slow network is not mistaken for a hung
+// node forever. It allows up to 3*d while a node with many clients may be busy. If they all gave up,
 // their new sessions would keep it too busy to renew any lease.
 func (k *sessionKeeper) adjustTimeout(d time.Duration) time.Duration {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	timeout := min(maxRaisedTimeout, d<<min(k.timeouts, 4))
-	if k.session != nil && time.Now().Before(k.busyUntil) {
-		extra := 2 * d
-		if d < maxRequestTimeout && k.timeouts == 0 {
-			extra = d // a short lease needs the rest of its time to leave a hung node
-		}
-		return max(timeout, d+min(extra, k.session.Info().ReconnectTime))
+
+	timeout := min(maxRaisedTimeout, d<<min(k.timeouts, maxDoublings))
+
+	busy := k.session != nil && time.Now().Before(k.busyUntil)
+	if !busy {
+		return timeout
 	}
-	return timeout
+
+	extra := 2 * d
+	if d < maxRequestTimeout && k.timeouts == 0 {
+		extra = d // a short lease needs the rest of its time to leave a hung node
+	}
+	return max(timeout, d+min(extra, k.session.Info().ReconnectTime))
 }
 
 // recordLatency notes whether the node is busy, and reports whether its response came within d.
@@ -323,6 +390,7 @@ func (k *sessionKeeper) recordLatency(took, d time.Duration) (inTime bool) {
 	if took > d/4 {
 		k.mu.Lock()
 		defer k.mu.Unlock()
+
 		k.busyUntil = time.Now().Add(busyPeriod)
 	}
 	return took <= d
@@ -333,7 +401,9 @@ func (k *sessionKeeper) onResponse(s leases.Session, err error, inTime bool) {
 	if isDefinite(err) {
 		k.recordOtherResponse(s)
 	}
-	if k.recordFailure(s, err, inTime) && !k.keepsForRenewals(s) {
+
+	failing := k.recordFailure(s, err, inTime)
+	if failing && !k.keepsForRenewals(s) {
 		k.discard(s, err)
 	}
 }
@@ -342,10 +412,12 @@ func (k *sessionKeeper) onResponse(s leases.Session, err error, inTime bool) {
 func (k *sessionKeeper) recordFailure(s leases.Session, err error, inTime bool) bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	switch {
-	case k.session != s: // late response from an earlier session
+
+	if k.session != s { // a late response from an earlier session
 		return false
-	case inTime:
+	}
+
+	if inTime {
 		k.timeouts = 0
 	}
 	if isDefinite(err) {
@@ -372,10 +444,12 @@ func timeoutError(after time.Duration) error {
 func (k *sessionKeeper) discard(s leases.Session, reason error) { k.end(s, reason, 0) }
 
 // end closes s if it is still the current session. Concurrent failures therefore count only once.
+// timeouts is 1 if s timed out, and otherwise 0.
 func (k *sessionKeeper) end(s leases.Session, reason error, timeouts int) {
 	k.mu.Lock()
 	if k.session != s {
 		k.mu.Unlock()
+
 		return
 	}
 
@@ -388,10 +462,12 @@ func (k *sessionKeeper) end(s leases.Session, reason error, timeouts int) {
 	k.replacing = true
 	k.timeouts += timeouts
 	k.mu.Unlock()
+
 	k.client.log.Debug("disconnected", "node", s.Info().Node, "err", reason)
 	s.Close()
 	k.mu.Lock()
 	defer k.mu.Unlock()
+
 	k.opening = nil
 	close(closed)
 }
@@ -402,6 +478,7 @@ func (k *sessionKeeper) close() {
 	s := k.session
 	k.session = nil
 	k.mu.Unlock()
+
 	if s != nil {
 		s.Close()
 	}

@@ -7,8 +7,12 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// timerQueue is a min-heap of deadlines that share one clock.Timer, because each such timer polls
-// the clock twice a second. The owner's mutex guards the queue and its entries.
+// timerQueue is a min-heap of lease deadlines that share one timer. A timer for each would be
+// simpler, but a clock.Timer polls the clock twice a second to notice a suspended host, and a client
+// may hold many thousands of leases.
+//
+// While there are entries, the timer fires no later than the earliest. The owner then takes those
+// that are due with popDue, and calls rearm. The owner's mutex guards the queue and its entries.
 type timerQueue struct {
 	clock   clock.Clock
 	onTimer func()        // called by the timer; must call rearm
@@ -27,10 +31,12 @@ type timerEntry struct {
 	position int // 1-based heap index; 0 if not queued
 }
 
+func (t *timerEntry) queued() bool { return t.position != 0 }
+
 // schedule adds t to the queue, or moves it.
 func (q *timerQueue) schedule(t *timerEntry, at clock.Instant) {
 	t.at = at
-	if t.position == 0 {
+	if !t.queued() {
 		heap.Push(&q.entries, t)
 	} else {
 		heap.Fix(&q.entries, t.position-1)
@@ -40,7 +46,7 @@ func (q *timerQueue) schedule(t *timerEntry, at clock.Instant) {
 
 // remove does nothing if t is not queued.
 func (q *timerQueue) remove(t *timerEntry) {
-	if t.position != 0 {
+	if t.queued() {
 		heap.Remove(&q.entries, t.position-1)
 	}
 }
@@ -55,15 +61,23 @@ func (q *timerQueue) popDue(cutoff clock.Instant) *timerEntry {
 
 // arm makes the timer fire no later than the earliest entry. It may fire early after a removal.
 func (q *timerQueue) arm() {
-	if len(q.entries) == 0 || q.armed && q.firesAt <= q.entries[0].at {
+	if len(q.entries) == 0 {
 		return
 	}
+
+	earliest := q.entries[0].at
+	if q.armed && q.firesAt <= earliest {
+		return
+	}
+
 	q.armed = true
-	q.firesAt = q.entries[0].at
+	q.firesAt = earliest
 	if q.maxWait > 0 {
 		q.firesAt = min(q.firesAt, q.clock.Now().Add(q.maxWait))
 	}
-	if q.timer == nil || !q.timer.Reset(q.firesAt) {
+
+	reused := q.timer != nil && q.timer.Reset(q.firesAt)
+	if !reused {
 		q.timer = clock.AfterFunc(q.clock, q.firesAt, q.onTimer)
 	}
 }
@@ -88,7 +102,8 @@ func (t timerHeap) Less(i, j int) bool { return t[i].at < t[j].at }
 
 func (t timerHeap) Swap(i, j int) {
 	t[i], t[j] = t[j], t[i]
-	t[i].position, t[j].position = i+1, j+1
+	t[i].position = i + 1
+	t[j].position = j + 1
 }
 
 func (t *timerHeap) Push(x any) {
@@ -99,7 +114,9 @@ func (t *timerHeap) Push(x any) {
 func (t *timerHeap) Pop() any {
 	last := len(*t) - 1
 	x := (*t)[last]
-	(*t)[last], x.position = nil, 0
+	x.position = 0
+
+	(*t)[last] = nil
 	*t = (*t)[:last]
 	return x
 }

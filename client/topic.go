@@ -16,6 +16,14 @@ import (
 	"github.com/coordd/coordd/vclock/topics"
 )
 
+// A topic is a named stream of messages that the members replicate among themselves. Any member
+// accepts a message, so there is no total order. A message instead lists those that it follows, and
+// is delivered only after them. Each is identified by a dot (vclock.Dot), and a Position is a set of
+// dots.
+//
+// A member that lacks the earlier messages refuses a new one with peers.ErrBehind. If they are lost,
+// that would block a Publisher forever, so it reports a gap once and then stops referring to them.
+
 // Position is the set of a topic's messages that an application has received or published. Save it
 // atomically with your results to process each message exactly once. It is valid on any node and
 // can be marshaled as text or JSON.
@@ -51,7 +59,7 @@ type Publisher struct {
 	client  *Client
 	backend topics.Backend
 	topic   string
-	err     error
+	err     error // why there is no backend; Publish returns it
 
 	mu   sync.Mutex // guards the fields below; held during Publish
 	id   topics.ID  // idempotency key of the last message
@@ -59,7 +67,7 @@ type Publisher struct {
 	gap  Position   // messages reported in a GapError
 }
 
-// ErrGap means that a message could not be ordered after earlier ones. See GapError.
+// ErrGap means that a message could not be ordered after earlier ones. See [GapError].
 var ErrGap = errors.New("earlier messages are lost or unreachable")
 
 // GapError reports that no reachable member has the messages that a new one must follow. The
@@ -127,11 +135,11 @@ func (c *Client) Publish(ctx context.Context, topic string, payload []byte, opts
 // idempotent.
 //
 // If the message was stored but not confirmed, Publish returns both the position and
-// peers.ErrUnconfirmed. It can also return leases.ErrInvalid or leases.ErrExhausted. If ctx ends,
-// the error wraps its cause and the last failure, and the outcome is unknown.
+// [peers.ErrUnconfirmed]. It can also return [leases.ErrInvalid] or [leases.ErrExhausted]. If ctx
+// ends, the error wraps its cause and the last failure, and the outcome is unknown.
 //
 // If the earlier messages stay unreachable for 5 s or until ctx ends, Publish returns a *GapError,
-// once. The message was then not published, unless the error also matches leases.ErrUnknownOutcome.
+// once. The message was then not published, unless the error also matches [leases.ErrUnknownOutcome].
 func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...PublishOption) (Position, error) {
 	var o publishOptions
 	for _, opt := range opts {
@@ -143,17 +151,20 @@ func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...Publish
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.id.Count++
-	message := topics.Publish{Topic: p.topic, Payload: payload, After: o.after, ID: p.id}
+
+	// The message also follows this publisher's last one, but none that has been given up.
+	after := o.after
 	if !p.last.IsZero() {
-		message.After = message.After.Union(vclock.Dots(p.last))
+		after = after.Union(vclock.Dots(p.last))
 	}
 
-	message.After = message.After.Minus(p.gap)
+	after = after.Minus(p.gap)
+
+	p.id.Count++
+	message := topics.Publish{Topic: p.topic, Payload: payload, After: after, ID: p.id}
 	receipt, err := p.send(ctx, message, o.confirm)
-	var stored *peers.UnconfirmedError
-	if errors.As(err, &stored) {
-		receipt = stored.Receipt
+	if unconfirmed, ok := errors.AsType[*peers.UnconfirmedError](err); ok {
+		receipt = unconfirmed.Receipt
 	}
 	if receipt.Dot.IsZero() { // it may still arrive, so later messages need a separate sequence
 		p.resetID()
@@ -167,40 +178,43 @@ func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...Publish
 // send publishes m with retries, and records a gap. The caller must hold p.mu.
 func (p *Publisher) send(ctx context.Context, m topics.Publish, want peers.Confirmation) (peers.Receipt, error) {
 	var (
-		behindSince clock.Instant
-		gap         Position // empty unless the members are behind
-		unknown     error    // set if a try may have published m
+		gap         Position      // empty unless the members are behind
+		behindSince clock.Instant // valid if gap is not empty
+		unknown     error         // set if a try may have published m
 	)
 
-	r, err := withRetry(ctx, p.client, fmt.Sprintf("publish to topic %q", p.topic),
-		func(try context.Context) (peers.Receipt, error) {
-			r, err := p.backend.Publish(try, m, want)
-			if errors.Is(err, leases.ErrUnknownOutcome) {
-				unknown = leases.ErrUnknownOutcome
-			}
-			if !errors.Is(err, peers.ErrBehind) {
-				return r, err
-			}
-			if gap.IsEmpty() {
-				behindSince = p.client.clock.Now()
-			}
-			gap = p.unreachable(try, m.After)
-			if !gap.IsEmpty() &&
-				p.client.clock.Now().Sub(behindSince) >= gapTimeout {
-				return r, ErrGap
-			}
-			return r, err
-		})
+	op := fmt.Sprintf("publish to topic %q", p.topic)
+	receipt, err := withRetry(ctx, p.client, op, func(try context.Context) (peers.Receipt, error) {
+		receipt, err := p.backend.Publish(try, m, want)
+		if errors.Is(err, leases.ErrUnknownOutcome) {
+			unknown = leases.ErrUnknownOutcome
+		}
+		if !errors.Is(err, peers.ErrBehind) {
+			return receipt, err
+		}
 
-	switch {
-	case err == ErrGap:
-		err = nil
-	case gap.IsEmpty() || !errors.Is(err, peers.ErrBehind):
-		return r, err
+		// The member lacks messages that m must follow. Give it gapTimeout to catch up.
+		if gap.IsEmpty() {
+			behindSince = p.client.clock.Now()
+		}
+		gap = p.unreachable(try, m.After)
+		if !gap.IsEmpty() && p.client.clock.Now().Sub(behindSince) >= gapTimeout {
+			return receipt, ErrGap // ends the retries
+		}
+		return receipt, err
+	})
+
+	gapTimedOut := err == ErrGap
+	endedWhileBehind := !gap.IsEmpty() && errors.Is(err, peers.ErrBehind)
+	if !gapTimedOut && !endedWhileBehind {
+		return receipt, err
+	}
+	if gapTimedOut {
+		err = nil // the GapError replaces it
 	}
 
 	p.gap = p.gap.Union(gap)
-	return r, errors.Join(&GapError{gap}, unknown, err)
+	return receipt, errors.Join(&GapError{Missing: gap}, unknown, err)
 }
 
 // unreachable returns the messages in after that a member lacks, or all of them if none responds.
@@ -217,11 +231,12 @@ func (p *Publisher) unreachable(ctx context.Context, after Position) Position {
 // SubscribeOption configures a Subscribe.
 type SubscribeOption func(*subscription)
 
+// subscription is the state of one iteration over Subscribe.
 type subscription struct {
 	client *Client
 	topic  string
-	at     Position
-	once   bool
+	at     Position // the messages that have been delivered or skipped
+	once   bool     // see UntilNewest
 }
 
 // FromPosition skips the messages in p. By default a subscription starts at the oldest retained
@@ -243,6 +258,7 @@ func (c *Client) Subscribe(ctx context.Context, topic string, opts ...SubscribeO
 	return func(yield func(Message, error) bool) {
 		ctx, cancel := mergeCancel(ctx, c.callsCtx)
 		defer cancel()
+
 		s := s // copy, so that the iterator can be reused
 		if err := s.run(ctx, yield); err != nil {
 			yield(Message{}, err)
@@ -250,31 +266,41 @@ func (c *Client) Subscribe(ctx context.Context, topic string, opts ...SubscribeO
 	}
 }
 
+// run opens one stream after another, each from the last position that was delivered.
 func (s *subscription) run(ctx context.Context, yield func(Message, error) bool) error {
-	b, err := s.client.Topics()
+	backend, err := s.client.Topics()
 	if err != nil {
 		return err
 	}
 
-	t := &retrier{client: s.client, op: fmt.Sprintf("subscribe to topic %q", s.topic)}
-	return t.run(ctx, func(time.Duration) (done bool, err error) {
-		from := s.at
-		// no timeout: a topic may be idle
-		err = stream(ctx, t, 0, func(ctx context.Context, on func(topics.Event) error) error {
-			return b.Subscribe(ctx, s.topic, from, !s.once, on)
-		}, func(e topics.Event) bool {
-			s.at = e.Position
-			return yield(messageOf(e), nil)
-		})
-		return err == nil && s.once || isPermanent(err), err
+	deliver := func(e topics.Event) bool {
+		s.at = e.Position
+		return yield(messageOf(e), nil)
+	}
+
+	r := &retrier{client: s.client, op: fmt.Sprintf("subscribe to topic %q", s.topic)}
+	return r.run(ctx, func(time.Duration) (done bool, err error) {
+		from := s.at // a copy, because call runs in another goroutine
+		call := func(ctx context.Context, on func(topics.Event) error) error {
+			return backend.Subscribe(ctx, s.topic, from, !s.once, on)
+		}
+		err = stream(ctx, r, noTimeout, call, deliver) // a topic may be idle
+
+		caughtUp := err == nil && s.once
+		return caughtUp || isPermanent(err), err
 	})
 }
 
 func messageOf(e topics.Event) Message {
 	m := Message{Position: e.Position, Missed: e.Missed, Lost: e.Lost(), message: e.Message}
-	if e.Message != nil {
-		m.ID, m.Payload, m.Node, m.Site, m.At = e.Message.Dot, e.Message.Payload, e.Message.Node, e.Message.Site,
-			time.UnixMilli(e.Message.At)
+	if e.Message == nil {
+		return m
 	}
+
+	m.ID = e.Message.Dot
+	m.Payload = e.Message.Payload
+	m.Node = e.Message.Node
+	m.Site = e.Message.Site
+	m.At = time.UnixMilli(e.Message.At)
 	return m
 }

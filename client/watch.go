@@ -22,7 +22,7 @@ func From(p leases.Position) WatchOption { return func(w *watch) { w.from = p } 
 // resumes after connection and node failures. It may lag behind the leader, and a slow consumer
 // does not delay other calls or watchers.
 //
-// The iteration ends with an error: ctx's cause, leases.ErrClosed, ErrInvalid, ErrMissed if the
+// The iteration ends with an error: ctx's cause, [leases.ErrClosed], ErrInvalid, ErrMissed if the
 // changes are no longer retained, or ErrExhausted (only before the first batch).
 //
 // To mirror the leases, load them with Pages and watch From the first page's At. Delete a name when
@@ -37,6 +37,7 @@ func (c *Client) Watch(ctx context.Context, prefix string, opts ...WatchOption) 
 	return func(yield func(leases.Batch, error) bool) {
 		ctx, cancel := mergeCancel(ctx, c.callsCtx)
 		defer cancel()
+
 		w := w // copy, so that the iterator can be reused
 		if err := w.run(ctx, yield); err != nil {
 			yield(leases.Batch{}, err)
@@ -52,15 +53,21 @@ type watch struct {
 	started bool            // a batch has been delivered
 }
 
+// run opens one stream after another, each from the last position that was delivered.
 func (w *watch) run(ctx context.Context, yield func(leases.Batch, error) bool) error {
 	c := w.client
-	t := &retrier{client: c, op: fmt.Sprintf("watch leases %q", w.prefix)}
-	return t.run(ctx, func(limit time.Duration) (done bool, err error) {
-		from := w.from
-		err = stream(ctx, t, limit, func(ctx context.Context, on func(leases.Batch) error) error {
+	r := &retrier{client: c, op: fmt.Sprintf("watch leases %q", w.prefix)}
+
+	return r.run(ctx, func(limit time.Duration) (done bool, err error) {
+		from := w.from // a copy, because call runs in another goroutine
+		call := func(ctx context.Context, on func(leases.Batch) error) error {
 			return c.backend.Watch(ctx, w.prefix, from, on)
-		}, func(b leases.Batch) bool { return w.deliver(b, yield) })
-		return isPermanent(err) || !w.started && errs.IsAny(err, leases.ErrExhausted), err
+		}
+		err = stream(ctx, r, limit, call, func(b leases.Batch) bool { return w.deliver(b, yield) })
+
+		// A watch that has started waits for capacity, so that it survives a failover to a full node.
+		refused := !w.started && errs.IsAny(err, leases.ErrExhausted)
+		return refused || isPermanent(err), err
 	})
 }
 
@@ -69,6 +76,7 @@ func (w *watch) deliver(b leases.Batch, yield func(leases.Batch, error) bool) bo
 	if w.started && len(b.Changes) == 0 && b.At == w.from {
 		return true // skip the initial batch of a resumed stream
 	}
+
 	w.from = b.At
 	w.started = true
 	return yield(b, nil)

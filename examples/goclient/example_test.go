@@ -1,5 +1,6 @@
-// These examples of package client run against an embedded node. They are kept out of that package
-// so that its importers do not depend on Raft. Run them with go test -v.
+// These examples of package client add to those in its documentation. They run against an embedded
+// node, and are kept out of that package so that its importers do not depend on Raft. Run them with
+// go test -v.
 package goclient_test
 
 import (
@@ -76,23 +77,6 @@ func ExampleClient_Acquire() {
 	// held now: false
 }
 
-func ExampleClient_Run() {
-	n, stop := embedded()
-	defer stop()
-	c := client.New(n)
-	defer closeWithTimeout(c)
-
-	err := c.Run(context.Background(), "nightly-report", func(ctx context.Context) error {
-		lease, _ := client.FromContext(ctx)
-		fmt.Println("reporting under token", lease.Token())
-		return ctx.Err() // ctx ends when the lease does
-	})
-	fmt.Println("error:", err)
-	// Output:
-	// reporting under token 4294967297
-	// error: <nil>
-}
-
 func ExampleClient_RunScheduled() {
 	n, err := node.New(node.Config{
 		Name: "n1", InMemory: true, Listen: "127.0.0.1:0", ElectionTimeout: 300 * time.Millisecond,
@@ -127,31 +111,6 @@ func ExampleClient_RunScheduled() {
 	// billing for 02:00 UTC
 	// aws ran: true error: <nil>
 	// azure ran: false error: <nil>
-}
-
-func ExampleClient_Elect() {
-	n, stop := embedded()
-	defer stop()
-	c := client.New(n)
-	defer closeWithTimeout(c)
-
-	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	e := c.Elect(ctx, "scheduler", client.WithLabel("replica 1"))
-	var last tokens.Token
-	for term := range e.Terms() { // once per term of leadership
-		fmt.Println("leading with a higher token:", term.Token() > last)
-		if last != 0 {
-			cancel() // leave the election
-		}
-		last = term.Token()
-		// A real leader would work until term.Context() ends.
-	}
-	fmt.Println(e.Err())
-	// Output:
-	// leading with a higher token: true
-	// leading with a higher token: true
-	// election "scheduler": context canceled
 }
 
 func ExampleLease_Transfer() {
@@ -255,7 +214,7 @@ func (m mirror) follow(ctx context.Context, c *client.Client, prefix string, cha
 }
 
 // To mirror the leases, list them and then watch from the list's position.
-func ExampleClient_Watch() {
+func ExampleClient_Watch_mirror() {
 	n, stop := embedded()
 	defer stop()
 	c := client.New(n)
@@ -297,37 +256,6 @@ func ExampleClient_Watch() {
 	// [job/2]
 	// []
 	// watch leases "job/": context canceled
-}
-
-// Each holder resumes from the previous holder's checkpoint.
-func ExampleClient_Checkpoint() {
-	n, stop := embedded()
-	defer stop()
-	c := client.New(n)
-	defer closeWithTimeout(c)
-
-	ctx := context.Background()
-	work := func(rows int) error {
-		return c.Run(ctx, "nightly-report", func(ctx context.Context) error {
-			lease, _ := client.FromContext(ctx)
-			// By default, Put also waits for a member at another site.
-			done, err := c.Checkpoint(ctx, lease, client.WithConfirmation(peers.Local))
-			if err != nil {
-				return err
-			}
-			fmt.Printf("done so far: %q\n", done.Data())
-			return done.Put(ctx, fmt.Appendf(nil, "%d rows", rows))
-		})
-	}
-	for _, rows := range []int{37, 74, 90} {
-		if err := work(rows); err != nil {
-			log.Fatal(err)
-		}
-	}
-	// Output:
-	// done so far: ""
-	// done so far: "37 rows"
-	// done so far: "74 rows"
 }
 
 // Saving the result and the topic position together counts each message exactly once, even after a
