@@ -111,11 +111,13 @@ func drain(ctx context.Context, all []*Lease) error {
 	var unsettled error
 	count := 0
 	for _, l := range all {
+		// Once ctx has ended, a single select could report a lease that has settled.
 		select {
 		case <-l.whenSettled():
 			continue
 		default:
 		}
+
 		select {
 		case <-l.whenSettled():
 		case <-ctx.Done():

@@ -117,11 +117,11 @@ func (w *cronWorker) execute(ctx context.Context, l *Lease, run CronRun) schedul
 	cause := cmp.Or(context.Cause(ctx), leaseErr, context.Cause(w.client.callsCtx))
 
 	// Close ends the lease's context, but keeps the lease itself until the work returns.
-	stillHeld := leaseErr == nil || l.inUse()
+	stillHeld := func() bool { return leaseErr == nil || l.inUse() }
 
 	r := scheduler.Result{Run: run.Run}
 	switch {
-	case workErr == nil && stillHeld:
+	case workErr == nil && stillHeld():
 		r.Outcome = scheduler.Completed
 		return w.record(l, r, runs.Result{})
 

@@ -189,7 +189,8 @@ func (k *sessionKeeper) extend(ctx context.Context, s leases.Session, ttl time.D
 func (f *fallbackCalls) watch(ctx context.Context, c *Client, start time.Time, timeout time.Duration) {
 	for {
 		f.mu.Lock()
-		left := timeout - min(time.Since(start), time.Since(f.answered))
+		silence := min(time.Since(start), time.Since(f.answered))
+		left := timeout - silence
 		due := time.Since(f.pinged) >= timeout/4 && time.Since(f.answered) >= timeout/2
 		if due {
 			f.pinged = time.Now()
@@ -202,6 +203,7 @@ func (f *fallbackCalls) watch(ctx context.Context, c *Client, start time.Time, t
 		if due {
 			c.spawn(func() { _ = f.ping(c.ctx, timeout) })
 		}
+
 		select {
 		case <-ctx.Done():
 			return

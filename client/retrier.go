@@ -67,10 +67,10 @@ func (r *retrier) run(ctx context.Context, try func(limit time.Duration) (done b
 		// The error of a try that ctx cut short, or that had little time, says less than an earlier one.
 		// See withSlowRetry for the exception.
 		advises := r.slow && failures <= 1 && hasNextStep(err)
-		informative := failures == 0 || r.lastErr == nil || !late
-		if advises {
-			r.lastErr = err
-		} else if ctx.Err() == nil && informative {
+		nothingBetter := failures == 0 || r.lastErr == nil
+		worthKeeping := !late || nothingBetter
+		informative := ctx.Err() == nil && worthKeeping
+		if advises || informative {
 			r.lastErr = err
 		}
 

@@ -324,15 +324,13 @@ func (k *sessionKeeper) callOn(ctx context.Context, s leases.Session, d time.Dur
 	err := r(limited, s)
 	took := time.Since(start)
 
+	cutShort := ctx.Err() != nil || limited.Err() != nil
 	switch {
-	case err != nil && ctx.Err() != nil: // the caller gave up, which says nothing about the node
-	case err != nil && limited.Err() != nil:
-		if ctx.Err() == nil { // the caller may have given up just now
-			k.onTimeout(s, took)
-		}
-	default:
+	case err == nil || !cutShort:
 		inTime := k.recordLatency(took, d)
 		k.onResponse(s, err, inTime)
+	case ctx.Err() == nil: // if the caller gave up instead, that says nothing about the node
+		k.onTimeout(s, took)
 	}
 	return err
 }
