@@ -47,10 +47,10 @@ type Client struct {
 	sessions  *sessionKeeper // for replicated names
 	renewer   *renewer
 	deadlines *leaseTimers // expiry of held leases
-	timeouts  *leaseTimers // response timeouts of pending acquires
+	timeouts  *leaseTimers // response timeouts of pending acquires and releases
 	conn      io.Closer    // set by Dial; nil if the caller owns the backend
 	hint      string       // set by Dial; advice to append if no node responds
-	direct    sync.Map     // the entries of domains that have had a directSession, for lookups without mu
+	direct    sync.Map     // those entries of the domains map that have had a directSession; needs no lock
 
 	ctx         context.Context // canceled when no more requests may be sent
 	stop        context.CancelCauseFunc

@@ -51,7 +51,7 @@ func (w *cronWorker) try(wait context.Context, a scheduler.Attempt) scheduler.Re
 		return scheduler.Result{Outcome: scheduler.NotStarted, Err: context.Canceled}
 	}
 
-	// After a long wait or a pause of this process, the scheduler must choose the key again.
+	// Later times may have replaced this one during the wait for the lease.
 	if a.Expired() {
 		return scheduler.Result{Outcome: scheduler.Held}
 	}
