@@ -315,7 +315,7 @@ func TestCrashedDelegateBlocksItsDomainForItsTTL(t *testing.T) {
 			!strings.Contains(err.Error(), "the delegate of @jobs at "+c.Addr(i)) {
 			c.t.Errorf("got %v, want an error that names the delegate", err)
 		}
-		connErr := clienthook.Of(k).ConnectionErr("@jobs/42")
+		connErr := clienthook.Of(k.Client).ConnectionErr("@jobs/42")
 		if connErr == nil || !strings.Contains(connErr.Error(), "the delegate of @jobs") {
 			c.t.Errorf("ConnectionErr: got %v, want an error that names the delegate", connErr)
 		}
