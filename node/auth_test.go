@@ -612,8 +612,12 @@ func TestTokensExpireOnOpenStreamsUnlessRotated(t *testing.T) {
 	t.Parallel()
 	const rules = "\n  - {subjects: [\"k8s:*\"], names: [%s], verbs: [acquire]}"
 	s := startSecured(t, 1, fmt.Sprintf(rules, "a*, b"))
-	n, ctx, ttl := s.nodes[0], timeout(t), client.WithTTL(3*time.Second)
-	rotating := s.dial(s.token("rotating", 5*time.Second), n)
+
+	// Tokens expire in real time. Their lifetime must cover the handshakes and calls that follow, and the
+	// TTL a reconnection, even on a starved machine. The second token must outlast the first.
+	const lifetime = 12 * time.Second
+	n, ctx, ttl := s.nodes[0], timeout(t), client.WithTTL(8*time.Second)
+	rotating := s.dial(s.token("rotating", lifetime), n)
 	kept, revoked := must(rotating.Acquire(ctx, "a", ttl)), must(rotating.Acquire(ctx, "b", ttl))
 	changes := make(chan error, 100)
 	go func() {
@@ -629,7 +633,7 @@ func TestTokensExpireOnOpenStreamsUnlessRotated(t *testing.T) {
 	queue := must(n.Queue(ctx, "a"))
 	s.token("rotating", time.Hour)
 
-	expiring := s.token("expiring", 6*time.Second)
+	expiring := s.token("expiring", lifetime+time.Second)
 	lost := must(s.dial(expiring, n).Acquire(ctx, "a2", ttl))
 	late := make(chan error, 1)
 	go func() {

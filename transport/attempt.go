@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"google.golang.org/grpc/connectivity"
@@ -14,11 +13,27 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// attempt is the part of a search at one address.
+const (
+	// probeAfter is how long a call runs before its node is probed.
+	probeAfter = 250 * time.Millisecond
+	// rebalanceAfter limits how often a client dials a load balancer again while calls fail. Half of
+	// the dials may reach a site that cannot serve, so a holder needs many before its lease runs out.
+	rebalanceAfter = 250 * time.Millisecond
+)
+
+// errFrozen is the cause of a call that was canceled because its node failed a probe.
+var errFrozen = fmt.Errorf("timed out after %v", probeAfter+tryTimeout)
+
+// attempt is the part of a search at one address. A search (search.go) goes through the addresses
+// until it finds a node that can serve a call.
+//
+// An attempt has three steps. connect waits for the link, which is the gRPC connection to the
+// address. call makes the call. finish records the outcome, and decides whether to keep the link.
+// A context named try ends with the attempt's own timeout, and ctx with the whole search.
 type attempt struct {
 	conn   *Conn
 	search *search
-	link   *link
+	link   *link // the attempt owns one reference, and releases it on every path
 }
 
 // searchResult ends a search. The next search starts at addr, unless that is empty.
@@ -32,22 +47,29 @@ func (a attempt) run(ctx context.Context, visit visitor) *searchResult {
 	c := a.conn
 	s := a.search
 	l := a.link
+
 	try, cancel := withTimeout(ctx, s.timeoutFor(ctx, l.addr))
 	defer cancel()
-	switch faster, skip := a.connect(try); {
-	case c.isNew() && (l.queued() || l.refused()):
+
+	dial := a.connect(try)
+	if a.isHeldBack() {
 		return a.awaitAdmission(ctx)
-	case faster != "":
-		s.postpone(l.addr, faster)
+	}
+	if dial.faster != "" {
+		s.postpone(l.addr, dial.faster)
 		c.releaseLink(l, false)
 		return nil
-	case skip > 0:
-		err := &leases.UnavailableError{Reason: fmt.Sprintf("timed out after %v", skip)}
-		if skip >= directTimeout {
+	}
+	if dial.gaveUpAfter > 0 {
+		err := &leases.UnavailableError{Reason: fmt.Sprintf("timed out after %v", dial.gaveUpAfter)}
+		if dial.gaveUpAfter >= directTimeout { // a shorter wait says nothing about the address
 			c.markUnreachable(s, l.addr, err, retryAfterTimeout)
 		}
 		return a.finish(try, failure{err: err, timedOut: true})
-	case s.slow && l.ready() && !slices.Contains(s.frozen, l.addr):
+	}
+
+	// A slow call gets more time once it is connected, because the probes detect a frozen node.
+	if s.slow && l.ready() && !s.isFrozen(l.addr) {
 		try, cancel = withTimeout(ctx, arbiterTimeout)
 		defer cancel()
 	}
@@ -56,115 +78,162 @@ func (a attempt) run(ctx context.Context, visit visitor) *searchResult {
 	return a.finish(try, failure{err: err})
 }
 
+// withTimeout is context.WithTimeout with a cause that names the timeout.
 func withTimeout(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(ctx, d, fmt.Errorf("timed out after %v", d.Round(time.Millisecond)))
+}
+
+// isHeldBack reports whether a busy member has queued or refused the handshake of a new client. Such
+// a client holds no lease, so it does not go on to other members (see admission.go).
+func (a attempt) isHeldBack() bool {
+	if !a.conn.isNew() {
+		return false
+	}
+	return a.link.queued() || a.link.refused()
 }
 
 // awaitAdmission waits for a new client's queued handshake, and ends the search unless that completes.
 func (a attempt) awaitAdmission(ctx context.Context) *searchResult {
 	ctx, cancel := context.WithTimeout(ctx, queuedTimeout)
 	defer cancel()
+
 	l := a.link
 	l.cc.WaitForStateChange(ctx, connectivity.Connecting)
 	admitted := l.ready()
 	refused := l.refused()
-	switch a.conn.releaseLink(l, refused); {
-	case admitted:
+	a.conn.releaseLink(l, refused)
+
+	switch {
+	case admitted: // try this address again, with a fresh timeout
 		a.search.postpone(l.addr, l.addr)
 		return nil
 	case refused:
 		return &searchResult{err: busyError(l.addr)}
+	default: // the next search returns to the handshake, which may still be queued
+		return &searchResult{addr: l.addr, err: busyError(l.addr)}
 	}
-	return &searchResult{l.addr, busyError(l.addr)}
 }
 
-// call runs visit, and gives up early if the node fails a health check meanwhile. That
-// tells a frozen node from a slow call, however long the call may take. The search returns to such an
-// address last, without a probe, because the network may be slow or a balancer may pick another
-// member. It returns the context of the visit, which ends with try.
+// call runs visit, and gives up early if the node fails a health check meanwhile. That tells a frozen
+// node from a slow call, however long the call may take. It returns the context of the visit, which
+// ends with try.
 func (a attempt) call(try context.Context, visit visitor) (context.Context, error) {
 	c := a.conn
 	s := a.search
 	l := a.link
+
+	// Giving up early helps only if there is something else to try, or a long timeout to cut short.
 	c.mu.Lock()
-	alternative := s.slow || len(s.queue)+len(s.spare) > 0 || c.mayBalance(l.addr)
+	worthProbing := s.slow || len(s.queue)+len(s.spare) > 0 || c.mayBalance(l.addr)
 	c.mu.Unlock()
-	if !alternative || slices.Contains(s.frozen, l.addr) {
+
+	if !worthProbing || s.isFrozen(l.addr) {
 		return try, visit(try, l, s)
 	}
 
 	try, abandon := context.WithCancelCause(try)
-	probing, stop := context.WithCancel(try)
-	timer := time.AfterFunc(probeAfter, func() {
-		for probing.Err() == nil {
-			probe, cancel := context.WithTimeout(probing, tryTimeout)
-			_, err := healthv1.NewHealthClient(l.cc).Check(probe, &healthv1.HealthCheckRequest{})
-			<-probe.Done()
-			cancel()
-			if err != nil && !isAccessError(err) && !lacksKeys(err) && !contextDone(probing) {
-				abandon(errFrozen)
-			}
-		}
-	})
+	probing, stopProbing := context.WithCancel(try)
+	timer := time.AfterFunc(probeAfter, func() { l.probe(probing, abandon) })
 
 	err := visit(try, l, s)
 	timer.Stop()
-	stop()
+	stopProbing()
+
+	// The search returns to a frozen address last, and without a probe, because the network may be
+	// slow or a balancer may pick another member.
 	if err != nil && context.Cause(try) == errFrozen {
-		s.frozen, s.spare = append(s.frozen, l.addr), append(s.spare, l.addr)
+		s.frozen = append(s.frozen, l.addr)
+		s.spare = append(s.spare, l.addr)
 	}
 	return try, err
 }
 
-var errFrozen = fmt.Errorf("timed out after %v", probeAfter+tryTimeout)
+// probe checks the node's health once per tryTimeout until ctx ends. It calls abandon if a check fails.
+func (l *link) probe(ctx context.Context, abandon context.CancelCauseFunc) {
+	for ctx.Err() == nil {
+		check, cancel := context.WithTimeout(ctx, tryTimeout)
+		_, err := healthv1.NewHealthClient(l.cc).Check(check, &healthv1.HealthCheckRequest{})
+		<-check.Done() // this spaces the checks
+		cancel()
+
+		// A node that rejects the caller is not frozen.
+		responded := err == nil || isAccessError(err) || lacksKeys(err)
+		if !responded && !contextDone(ctx) {
+			abandon(errFrozen)
+		}
+	}
+}
 
 // finish releases the link, and records f in the search unless f.err is nil.
 func (a attempt) finish(try context.Context, f failure) *searchResult {
 	c := a.conn
 	s := a.search
 	l := a.link
+
 	connected := l.ready()
 	expired := contextDone(try)
 	a.recordOnLink(f.err != nil && connected, expired)
+
 	if f.err == nil {
 		c.releaseLink(l, false)
 		return &searchResult{addr: l.addr}
 	}
 
 	redial := l.needsRedial(expired && c.suspect(l))
+
+	// Two kinds of rejection may be temporary, so the caller must retry them. A new connection will
+	// present the client's new name. And if a token has worked before, the next may just be late, or
+	// only this member's issuers may be wrong.
 	if errors.Is(f.err, leases.ErrDenied) && c.hasOldName(l) {
 		f.err = errs.Errorf(leases.ErrUnavailable, "%v", f.err)
 		redial = true
 	}
 	if errors.Is(f.err, leases.ErrUnauthenticated) && c.reached.Load() {
-		// A token has worked. The next may just be late, or only this member's issuers may be wrong.
 		f.err = errs.Advise(errs.Errorf(leases.ErrUnavailable, "%v", f.err), "check the token and the members' issuers")
 	}
 
 	c.releaseLink(l, redial)
-	if leases.IsClientLimit(f.err) { // asking other members would cost handshakes
-		return &searchResult{c.afterClientLimit(l.addr), f.err}
+
+	// The cluster has too many clients, and asking other members would only cost handshakes.
+	if leases.IsClientLimit(f.err) {
+		return &searchResult{addr: c.afterClientLimit(l.addr), err: f.err}
 	}
 
 	f.addr = l.addr
 	f.responded = connected && !expired
-	f.timedOut = f.timedOut || expired && errors.Is(f.err, leases.ErrUnavailable) && l.lastErr.Load() == nil
-	if connected || isAccessError(f.err) || !s.isSpare(l.addr) || len(s.failures) == 0 {
+	if expired && errors.Is(f.err, leases.ErrUnavailable) && l.lastErr.Load() == nil {
+		f.timedOut = true
+	}
+
+	// A discovered address that cannot be reached is normal, so it is reported only if nothing else is.
+	unreachableSpare := !connected && !isAccessError(f.err) && s.isSpare(l.addr)
+	if !unreachableSpare || len(s.failures) == 0 {
 		s.recordFailure(f)
 	}
 	return nil
 }
 
-// recordOnLink counts the link's timeouts, and looks for another member behind a balancer if this one keeps
-// rejecting calls. failed says that the call failed although the link is connected.
+// recordOnLink counts the link's timeouts, and looks for another member behind a balancer if this one
+// keeps rejecting calls. failed says that the call failed although the link is connected.
 func (a attempt) recordOnLink(failed, expired bool) {
-	if l := a.link; failed && expired {
+	l := a.link
+	if failed && expired {
 		l.timeouts.Add(1)
-	} else if a.search.referrer != l.addr {
-		l.timeouts.Store(0)
-		// After its first rejection, reopen asks the member again, which may then hold the request.
-		if failed && l.rejected.Swap(true) && time.Since(l.created) > rebalanceAfter {
-			a.conn.rebalance(l, 0) // this member may be cut off from the others
-		}
+		return
+	}
+	if a.search.referrer == l.addr {
+		return // the member has only redirected the call, and may yet forward it
+	}
+
+	l.timeouts.Store(0)
+	if !failed {
+		return
+	}
+
+	// After its first rejection, reopen asks the member again, which may then hold the request. A
+	// member that keeps rejecting calls may be cut off from the others.
+	rejectedBefore := l.rejected.Swap(true)
+	if rejectedBefore && time.Since(l.created) > rebalanceAfter {
+		a.conn.rebalance(l, 0)
 	}
 }

@@ -19,17 +19,22 @@ const (
 	// checkAddrsTimeout is short, because a job waits for it while a site is silent.
 	checkAddrsTimeout = time.Second
 	// The delay before an address is asked again doubles between these limits.
-	minRecheckDelay, maxRecheckDelay = 30 * time.Second, 16 * time.Minute
+	minRecheckDelay = 30 * time.Second
+	maxRecheckDelay = 16 * time.Minute
 	// forgetClusterAfter outlasts an election or a restart of the other cluster.
 	forgetClusterAfter = 5 * time.Minute
 )
 
-// addrCheck implements CheckAddrs.
+// addrCheck detects a list of addresses that leads to several clusters by mistake. Each client uses
+// the first cluster that responds, so two clients with that list could both hold the same lease.
+//
+// The first call of CheckAddrs starts one goroutine, which asks the addresses for their cluster IDs.
+// It repeats that until all of them are known to agree.
 type addrCheck struct {
 	conn    *Conn
 	started atomic.Bool
-	done    chan struct{} // closed once each address was asked
-	err     atomic.Pointer[error]
+	done    chan struct{}         // closed once each address was asked for the first time
+	err     atomic.Pointer[error] // the latest result, or nil if there is none yet
 }
 
 func (a *addrCheck) result() error {
@@ -39,32 +44,32 @@ func (a *addrCheck) result() error {
 	return nil
 }
 
-// CheckAddrs returns an error that matches leases.ErrInvalid if the configured addresses lead to several clusters
-// that could grant a lease, and DialConfig.Cluster does not choose one. Call it after the first response: it then
-// asks only the addresses that are not those of known members. It waits up to 1s for them. It asks silent ones again
-// in the background, so the result may change.
+// CheckAddrs returns an error that matches leases.ErrInvalid if the configured addresses lead to
+// several clusters that could grant a lease, and DialConfig.Cluster does not choose one. Package client
+// calls it for each acquire.
 //
-// All calls share one check. A call that has waited a quarter of ctx's time for it returns nil.
+// Call it after the first response: it then asks only the addresses that are not those of known
+// members. It waits up to 1s for them. It asks silent ones again in the background, so the result may
+// change. All calls share one check. A call that has waited a quarter of ctx's time for it returns nil.
 func (c *Conn) CheckAddrs(ctx context.Context) error {
 	if len(c.cfg.Addrs) == 1 || !c.cfg.Cluster.IsZero() || c.cfg.Direct {
 		return nil
 	}
 
+	// Every acquire comes here, so the usual case must be fast.
 	check := &c.addrCheck
 	select {
-	case <-check.done: // every acquire comes here
+	case <-check.done:
 		return check.result()
 	default:
 	}
-	if !check.started.Swap(true) && c.enter() {
-		go func() {
-			defer c.running.Done()
-			check.run()
-		}()
-	}
+
+	check.start()
+
+	// The caller's next request needs the rest of its time.
 	if end, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, time.Until(end)/4) // the caller's next request needs the rest
+		ctx, cancel = context.WithTimeout(ctx, time.Until(end)/4)
 		defer cancel()
 	}
 
@@ -76,26 +81,50 @@ func (c *Conn) CheckAddrs(ctx context.Context) error {
 	return check.result()
 }
 
+// start starts the check, unless it has been started or the Conn is closed.
+func (a *addrCheck) start() {
+	if started := a.started.Swap(true); started {
+		return
+	}
+	if !a.conn.enter() {
+		return
+	}
+
+	go func() {
+		defer a.conn.running.Done()
+		a.run()
+	}()
+}
+
 // run returns once it knows that all addresses lead to one cluster, or the Conn is closed.
 func (a *addrCheck) run() {
-	ids, asked := make([]string, len(a.conn.cfg.Addrs)), sync.OnceFunc(func() { close(a.done) })
-	var mixedAt time.Time // when two clusters last responded
+	ids := make([]string, len(a.conn.cfg.Addrs)) // the cluster at each address; "" while unknown
+	markAsked := sync.OnceFunc(func() { close(a.done) })
+	var mixedAt time.Time // when two clusters last responded; zero if they never have
+
 	for delay := minRecheckDelay; ; delay = min(2*delay, maxRecheckDelay) {
+		a.askAddrs(ids)
 		err := a.compareClusters(ids)
-		known := err == nil && !slices.Contains(ids, "")
-		if err != nil {
+		mixed := err != nil
+		allAgree := !mixed && !slices.Contains(ids, "")
+		if mixed {
 			clear(ids) // a client that runs for months must notice when the other cluster is gone
 			mixedAt = time.Now()
 		}
-		if err != nil || known || time.Since(mixedAt) > forgetClusterAfter {
+
+		// A silent address clears an earlier error only after some time, since its cluster may return.
+		if mixed || allAgree || time.Since(mixedAt) > forgetClusterAfter {
 			a.err.Store(&err)
 		}
-		asked()
-		if known {
+		markAsked()
+
+		if allAgree {
 			return
-		} else if !mixedAt.IsZero() {
+		}
+		if !mixedAt.IsZero() { // the addresses are known to be wrong, so do not back off
 			delay = minRecheckDelay
 		}
+
 		select {
 		case <-time.After(delay + rand.N(delay)):
 		case <-a.conn.ctx.Done():
@@ -104,25 +133,28 @@ func (a *addrCheck) run() {
 	}
 }
 
-// compareClusters fills in the empty entries of ids, which has one for each configured address, and compares all.
-func (a *addrCheck) compareClusters(ids []string) error {
+// askAddrs tries to fill in the empty entries of ids, which has one for each configured address.
+func (a *addrCheck) askAddrs(ids []string) {
 	ctx, cancel := context.WithTimeout(a.conn.ctx, checkAddrsTimeout)
 	defer cancel()
+
 	var calls sync.WaitGroup
 	for i, addr := range a.conn.cfg.Addrs {
 		if ids[i] == "" {
 			calls.Go(func() { ids[i] = a.clusterAt(ctx, addr) })
 		}
 	}
-
 	calls.Wait()
+}
 
+// compareClusters returns an error if ids names several clusters.
+func (a *addrCheck) compareClusters(ids []string) error {
 	addrs := map[string][]string{} // by cluster ID
 	for i, id := range ids {
-		addrs[id] = append(addrs[id], a.conn.cfg.Addrs[i])
+		if id != "" {
+			addrs[id] = append(addrs[id], a.conn.cfg.Addrs[i])
+		}
 	}
-
-	delete(addrs, "")
 	if len(addrs) < 2 {
 		return nil
 	}
@@ -135,25 +167,31 @@ func (a *addrCheck) compareClusters(ids []string) error {
 		len(addrs), strings.Join(clusters, " and "))
 }
 
-// clusterAt returns the ID of the cluster at addr. It returns "" if that is unknown, or if the member has no leader
-// and does not serve, like one that is left from a replaced cluster.
+// clusterAt returns the ID of the cluster at addr, or "" if that is unknown or cannot grant a lease.
 func (a *addrCheck) clusterAt(ctx context.Context, addr string) string {
 	c := a.conn
+
 	c.mu.Lock()
 	pinned := c.pinned
 	known := c.leadsToMember(addr)
 	c.mu.Unlock()
+
 	if known {
 		return pinned.String()
 	}
 
-	l, err := c.newLink(addr) // after an outage, an existing one fails at once until it dials again
+	// Use a new link. After an outage, an existing one fails at once until it dials again.
+	l, err := c.newLink(addr)
 	if err != nil {
 		return ""
 	}
 	defer l.close()
-	if r, _ := c.nodeStatus(ctx, l, ""); r.GetCluster().GetServing() || r.GetCluster().GetLeader() != "" {
-		return r.GetCluster().GetCluster()
+
+	// Ignore the error, because the response of another cluster comes with one.
+	resp, _ := c.nodeStatus(ctx, l, "")
+	view := resp.GetCluster()
+	if !view.GetServing() && view.GetLeader() == "" {
+		return "" // no response, or a member like one that is left from a replaced cluster
 	}
-	return ""
+	return view.GetCluster()
 }

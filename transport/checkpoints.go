@@ -15,6 +15,12 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
+// checkpointBackend implements checkpoints.Backend over gRPC. A checkpoint is a job's saved progress.
+// The members replicate it outside Raft, so each call tries the members in turn until one serves it
+// (anynode.go).
+//
+// A write returns a receipt once the requested members have confirmed it. A read is complete if it has
+// reached enough members to see every confirmed write.
 type checkpointBackend struct{ *Conn }
 
 var _ checkpoints.Backend = checkpointBackend{}
@@ -22,42 +28,38 @@ var _ checkpoints.Backend = checkpointBackend{}
 // Checkpoints returns a checkpoint backend that uses any available node. It is closed with c.
 func (c *Conn) Checkpoints() checkpoints.Backend { return checkpointBackend{c} }
 
+// largeMessages raises the usual limits for the calls that carry a checkpoint's data.
 var largeMessages = []grpc.CallOption{
-	grpc.MaxCallSendMsgSize(wire.MaxPutRequest), grpc.MaxCallRecvMsgSize(wire.MaxCheckpointResponse),
+	grpc.MaxCallSendMsgSize(wire.MaxPutRequest),
+	grpc.MaxCallRecvMsgSize(wire.MaxCheckpointResponse),
 }
 
 // Put implements checkpoints.Backend. If the response is lost, it retries at the next node. An
 // error from the retry does not rule out that the first request took effect.
 func (c checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peers.Confirmation) (peers.Receipt, error) {
-	request := wire.ToPutRequest(p, want)
-	r, err := c.write(ctx, isFinalForWrite, func(ctx context.Context, l *link) (peers.Receipt, error) {
-		resp, err := coorddv1.NewCheckpointsClient(l.cc).PutCheckpoint(ctx, request, largeMessages...)
+	req := wire.ToPutRequest(p, want)
+	receipt, err := c.writeReplicated(ctx, isFinalForWrite, func(ctx context.Context, l *link) (peers.Receipt, error) {
+		resp, err := coorddv1.NewCheckpointsClient(l.cc).PutCheckpoint(ctx, req, largeMessages...)
 		if err != nil {
 			return peers.Receipt{}, err
 		}
 		return wire.FromReceipt(resp.GetReceipt())
 	})
-	return r, restoreContext(err, p.Next)
+	return receipt, restoreContext(err, p.Next)
 }
 
-// write performs a write at any node.
-func (c *Conn) write(
-	ctx context.Context, final func(error) bool, rpc func(context.Context, *link) (peers.Receipt, error),
-) (r peers.Receipt, err error) {
-	err = c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, fullDeadline: true, final: final, call: func(
-		ctx context.Context, l *link,
-	) (err error) {
-		r, err = rpc(ctx, l)
-		return err
-	}})
-	return r, err
-}
-
-// restoreContext rebuilds the context of an unconfirmed receipt if it was too long for the error.
+// restoreContext completes the receipt in err, for a write that was stored but not confirmed. The
+// member leaves out the receipt's causal context if that is too long for an error. next computes it
+// from the write's ID.
 func restoreContext(err error, next func(vclock.Dot) vclock.Context) error {
-	var stored *peers.UnconfirmedError
-	if errors.As(err, &stored) && stored.Receipt.Context.IsEmpty() && !stored.Receipt.Dot.IsZero() {
-		stored.Receipt.Context = next(stored.Receipt.Dot)
+	unconfirmed, ok := errors.AsType[*peers.UnconfirmedError](err)
+	if !ok {
+		return err
+	}
+
+	receipt := &unconfirmed.Receipt
+	if receipt.Context.IsEmpty() && !receipt.Dot.IsZero() {
+		receipt.Context = next(receipt.Dot)
 	}
 	return err
 }
@@ -66,9 +68,9 @@ func restoreContext(err error, next func(vclock.Dot) vclock.Context) error {
 func (c checkpointBackend) Drop(
 	ctx context.Context, d checkpoints.Drop, want peers.Confirmation,
 ) (peers.Receipt, error) {
-	request := wire.ToResolveRequest(d, want)
-	return c.write(ctx, isFinalForWrite, func(ctx context.Context, l *link) (peers.Receipt, error) {
-		resp, err := coorddv1.NewCheckpointsClient(l.cc).ResolveCheckpoint(ctx, request)
+	req := wire.ToResolveRequest(d, want)
+	return c.writeReplicated(ctx, isFinalForWrite, func(ctx context.Context, l *link) (peers.Receipt, error) {
+		resp, err := coorddv1.NewCheckpointsClient(l.cc).ResolveCheckpoint(ctx, req)
 		if err != nil {
 			return peers.Receipt{}, err
 		}
@@ -77,92 +79,105 @@ func (c checkpointBackend) Drop(
 }
 
 // Get implements checkpoints.Backend. It retries an incomplete read at the other nodes, which may
-// reach more members.
+// reach more members. If none does, it returns an incomplete result and no error.
 func (c checkpointBackend) Get(
-	ctx context.Context, k checkpoints.Key, req checkpoints.ReadRequest,
+	ctx context.Context, key checkpoints.Key, read checkpoints.ReadRequest,
 ) (checkpoints.ReadResult, error) {
 	timeout := nodeTimeout
-	if req.Complete {
+	if read.Complete {
 		timeout = completeReadTimeout
 	}
 
-	request := &coorddv1.GetCheckpointRequest{
-		Lease: k.Lease, Key: k.Name, Complete: req.Complete, Seen: wire.ToContext(req.Seen),
+	req := &coorddv1.GetCheckpointRequest{
+		Lease: key.Lease, Key: key.Name, Complete: read.Complete, Seen: wire.ToContext(read.Seen),
 	}
 
-	var found *checkpoints.ReadResult
-	err := c.callAnyNode(ctx,
-		anyNodeCall{timeout: timeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
-			resp, err := coorddv1.NewCheckpointsClient(l.cc).GetCheckpoint(ctx, request, largeMessages...)
-			if err != nil {
-				return wire.ReadError(err)
+	var best *checkpoints.ReadResult
+	err := c.readAnyNode(ctx, timeout, func(ctx context.Context, l *link) error {
+		resp, err := coorddv1.NewCheckpointsClient(l.cc).GetCheckpoint(ctx, req, largeMessages...)
+		if err != nil {
+			return wire.ReadError(err)
+		}
+
+		view, err := wire.FromView(resp.Checkpoint)
+		if err != nil {
+			return wire.BadResponse(err)
+		}
+
+		// The latest result wins, with one exception. Among incomplete ones, that of a node that reached
+		// the arbiter, and so knows MinToken, says more than that of a node that did not.
+		conclusive := resp.Complete || resp.Lost
+		knowsLess := best != nil && best.MinToken != 0 && resp.MinToken == 0
+		if conclusive || !knowsLess {
+			best = &checkpoints.ReadResult{
+				View:     view,
+				Complete: resp.Complete,
+				Missing:  resp.Missing,
+				Lost:     resp.Lost,
+				MinToken: tokens.Token(resp.MinToken),
 			}
-			v, err := wire.FromView(resp.Checkpoint)
-			if err != nil {
-				return wire.BadResponse(err)
-			}
-			// A node that reaches the arbiter knows more than a later one that does not.
-			if found == nil || found.MinToken == 0 || resp.MinToken != 0 || resp.Complete || resp.Lost {
-				found = &checkpoints.ReadResult{
-					View: v, Complete: resp.Complete, Missing: resp.Missing, Lost: resp.Lost,
-					MinToken: tokens.Token(resp.MinToken),
-				}
-			}
-			if req.Complete && !resp.Complete && !resp.Lost {
-				return &checkpoints.IncompleteError{Missing: resp.Missing}
-			}
-			return nil
-		}})
-	if found != nil && !isFinalForRead(err) {
-		return *found, nil
+		}
+
+		if read.Complete && !conclusive {
+			return &checkpoints.IncompleteError{Missing: resp.Missing} // try the next node
+		}
+		return nil
+	})
+	if best == nil || isFinalForRead(err) {
+		return checkpoints.ReadResult{}, err
 	}
-	return checkpoints.ReadResult{}, err
+	return *best, nil
 }
 
 // List implements checkpoints.Backend.
-func (c checkpointBackend) List(ctx context.Context, req checkpoints.ListRequest) (p checkpoints.Page, err error) {
-	if err := req.Validate(); err != nil {
-		return p, err
+func (c checkpointBackend) List(ctx context.Context, list checkpoints.ListRequest) (checkpoints.Page, error) {
+	if err := list.Validate(); err != nil {
+		return checkpoints.Page{}, err
 	}
 
-	request := &coorddv1.ListCheckpointsRequest{
-		Prefix: req.Prefix, AfterLease: req.After.Lease, AfterKey: req.After.Name, Limit: uint32(req.Limit),
-		Deleted: req.Deleted,
+	req := &coorddv1.ListCheckpointsRequest{
+		Prefix:     list.Prefix,
+		AfterLease: list.After.Lease,
+		AfterKey:   list.After.Name,
+		Limit:      uint32(list.Limit),
+		Deleted:    list.Deleted,
 	}
 
-	err = c.callAnyNode(ctx,
-		anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: func(ctx context.Context, l *link) error {
-			resp, err := coorddv1.NewCheckpointsClient(l.cc).ListCheckpoints(ctx, request, largeMessages...)
-			if err != nil {
-				return wire.ReadError(err)
-			}
-			p, err = wire.FromPage(resp)
-			return err
-		}})
-	return p, err
+	var page checkpoints.Page
+	err := c.readAnyNode(ctx, nodeTimeout, func(ctx context.Context, l *link) error {
+		resp, err := coorddv1.NewCheckpointsClient(l.cc).ListCheckpoints(ctx, req, largeMessages...)
+		if err != nil {
+			return wire.ReadError(err)
+		}
+
+		page, err = wire.FromPage(resp)
+		return err
+	})
+	return page, err
 }
 
 // Watch implements checkpoints.Backend. If the node fails, it returns leases.ErrUnavailable and the
 // next Watch uses another node.
 func (c checkpointBackend) Watch(ctx context.Context, prefix string, on func(*checkpoints.View) error) error {
-	if err := leases.ValidateList(prefix, "", 1); err != nil {
+	if err := leases.ValidateList(prefix, "", 1); err != nil { // only the prefix can be invalid
 		return err
 	}
 
-	open := func(
-		ctx context.Context, cc grpc.ClientConnInterface,
-	) (grpc.ServerStreamingClient[coorddv1.WatchCheckpointsResponse], error) {
-		return coorddv1.NewCheckpointsClient(cc).WatchCheckpoints(ctx,
-			&coorddv1.WatchCheckpointsRequest{Prefix: prefix}, largeMessages...)
+	type response = coorddv1.WatchCheckpointsResponse
+	open := func(ctx context.Context, cc grpc.ClientConnInterface) (grpc.ServerStreamingClient[response], error) {
+		req := &coorddv1.WatchCheckpointsRequest{Prefix: prefix}
+		return coorddv1.NewCheckpointsClient(cc).WatchCheckpoints(ctx, req, largeMessages...)
 	}
-	return readStream(ctx, c.Conn, c.findAnyNode, open, func(r *coorddv1.WatchCheckpointsResponse) error {
-		if r.Checkpoint == nil {
+
+	return readStream(ctx, c.Conn, c.findAnyNode, open, func(resp *response) error {
+		if resp.Checkpoint == nil {
 			return on(nil)
 		}
-		v, err := wire.FromView(r.Checkpoint)
+
+		view, err := wire.FromView(resp.Checkpoint)
 		if err != nil {
 			return wire.BadResponse(err)
 		}
-		return on(&v)
+		return on(&view)
 	})
 }

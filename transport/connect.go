@@ -7,78 +7,99 @@ import (
 	"time"
 
 	"google.golang.org/grpc/connectivity"
-
-	"github.com/coordd/coordd/internal/rpc/admission"
 )
 
-// A lost site drops packets instead of refusing connections. A search therefore dials further
-// addresses while one is slow to connect, as in RFC 8305. It still sends one request at a time.
+// A search for the serving node tries one address at a time (search.go), and this file waits for that
+// address to connect. A lost site drops packets instead of refusing connections, so waiting for a
+// timeout at each of its addresses could outlast a lease. The search therefore dials further
+// addresses while one is slow, as in RFC 8305, and moves on to the first that connects. It still
+// sends one request at a time.
+
 const (
+	// connectPoll is how often the dials are checked.
 	connectPoll = 25 * time.Millisecond
 	// headStart is the number of polls before the next address is dialed. Counting polls keeps a
 	// pause of this process from using it up.
 	headStart = 10
-	// silentHeadStart applies to a load balancer that has been silent for a whole try. It leaves time for two
-	// more dials in each try, and each may have only an even chance to reach a live site.
+	// silentHeadStart is the number of polls before a load balancer is dialed again, if it has been
+	// silent for tryTimeout. It leaves time for two more dials in each attempt, and each may have only
+	// an even chance to reach a live site.
 	silentHeadStart = 4
-	// dialSteps is about how often a dial waits for the CPU before it can see the member's first response.
-	dialSteps = 8
 	// directTimeout is how long a call waits to connect to an address that is not configured.
 	// Behind a load balancer, such addresses may never respond.
 	directTimeout = 500 * time.Millisecond
-	// probeAfter is how long a call runs before its node is probed.
-	probeAfter = 250 * time.Millisecond
-	// rebalanceAfter limits how often a client dials a load balancer again while calls fail. Half of
-	// the dials may reach a site that cannot serve, so a holder needs many before its lease runs out.
-	rebalanceAfter = 250 * time.Millisecond
-	// redialAfter limits a dial that no search waits for, because TCP retries ever more slowly. It is
-	// also how long a connection must have been quiet to be replaced after a timeout.
-	redialAfter = 2 * time.Second
-	// handshakeTimeout applies instead once the address has accepted the connection. When all clients
-	// reconnect at once, starting again would only add to the member's queue.
-	handshakeTimeout = 15 * time.Second
-	// queuedTimeout is how long a client relies on a member's report that its handshake is queued.
-	queuedTimeout = admission.QueuedInterval + time.Second
 )
 
-// connect waits until the link has connected or failed, or ctx ends. It returns early with a queued address that
-// connects first, or with the timeout that the link has exceeded if the search should go on without it.
-func (a attempt) connect(ctx context.Context) (faster string, skip time.Duration) {
+// connectResult says why an attempt stopped waiting for its link. At most one field is set. If neither
+// is, the attempt makes its call, which reports any failure to connect.
+type connectResult struct {
+	// faster is an address that has connected first. It is the attempt's own address if a second dial
+	// through that load balancer has connected.
+	faster string
+	// gaveUpAfter is the timeout that the link has exceeded. The search goes on without it.
+	gaveUpAfter time.Duration
+}
+
+// connect waits until the link has connected or failed, ctx ends, or the search should go elsewhere.
+func (a attempt) connect(ctx context.Context) connectResult {
 	c := a.conn
 	s := a.search
 	l := a.link
+
 	race := dialRace{attempt: a, addrs: slices.Concat(s.queue, s.spare)}
 	defer race.close()
+
 	for polls := 0; ; polls++ {
-		l.cc.Connect() // a connection that breaks is idle again
+		l.cc.Connect() // on every poll, because a connection that breaks is idle again
 		state := l.cc.GetState()
 		pending := state == connectivity.Idle || state == connectivity.Connecting
-		if !pending || ctx.Err() != nil || c.isNew() && l.queued() {
-			return "", 0
-		} else if skip := a.exceededTimeout(polls); skip > 0 {
-			return "", skip
+		if !pending || ctx.Err() != nil {
+			return connectResult{}
 		}
+		if c.isNew() && l.queued() {
+			return connectResult{} // a new client waits for its turn; see awaitAdmission
+		}
+		if timeout := a.exceededTimeout(polls); timeout > 0 {
+			return connectResult{gaveUpAfter: timeout}
+		}
+
+		// There is no race against the leader, because the others would only name it again. If its
+		// address is configured, the call itself can wait. Otherwise directTimeout must still apply.
 		if l.addr != s.leader {
 			if faster, done := race.step(polls); done {
-				return faster, 0
+				return connectResult{faster: faster}
 			}
 		} else if !c.isAdvertised(l.addr) {
-			return "", 0 // the call itself waits, because the others would only name this address again
+			return connectResult{}
 		}
+
 		race.wait(ctx, state, polls)
 	}
 }
 
 // exceededTimeout returns a timeout after which the search should no longer wait for the dial, or 0.
 func (a attempt) exceededTimeout(polls int) time.Duration {
-	switch s, l := a.search, a.link; {
-	case s.isSpare(l.addr) && s.responded && len(s.queue) == 0:
-		return connectPoll // the dial continues, for the next search
-	case polls == 0:
-	case a.conn.isAdvertised(l.addr) && l.silence() >= directTimeout:
+	s := a.search
+	l := a.link
+
+	// Once a node has responded, do not wait for addresses that were only discovered. The dial
+	// continues, for the next search.
+	if s.isSpare(l.addr) && s.responded && len(s.queue) == 0 {
+		return connectPoll
+	}
+
+	// The silence may date from an earlier search, so give this dial at least one poll.
+	if polls == 0 {
+		return 0
+	}
+
+	if a.conn.isAdvertised(l.addr) && l.silence() >= directTimeout {
 		return directTimeout
-	case l.addr != s.leader && s.responded && l.silence() >= tryTimeout:
-		return tryTimeout // a node that responds will soon serve or name the leader, so ask it again instead
+	}
+
+	// A node that responds will soon serve or name the leader, so it is better to ask it again.
+	if l.addr != s.leader && s.responded && l.silence() >= tryTimeout {
+		return tryTimeout
 	}
 	return 0
 }
@@ -87,26 +108,40 @@ func (a attempt) exceededTimeout(polls int) time.Duration {
 type dialRace struct {
 	attempt
 	addrs  []string      // those that the search has not tried
-	others []*link       // to the first of addrs
-	lag    time.Duration // how late recent polls were
+	others []*link       // the dials so far; others[i] leads to addrs[i]
+	lag    time.Duration // how late recent polls were, which shows how busy this machine is
 }
 
-// step starts another dial if one is due. It ends the race if a dial has connected, and returns that address.
+// step starts another dial if one is due. It ends the race if a dial has connected, and returns that
+// address. If it cannot start a dial, it ends the race without an address.
 func (r *dialRace) step(polls int) (faster string, done bool) {
 	s := r.search
 	l := r.link
 	silent := l.silence() >= tryTimeout
-	if (polls >= headStart || silent && polls >= silentHeadStart) && r.conn.rebalance(l, r.lag) {
+
+	// If the address is a load balancer, another connection to it may reach a live member.
+	redialAt := headStart
+	if silent {
+		redialAt = silentHeadStart
+	}
+	if polls >= redialAt && r.conn.rebalance(l, r.lag) {
 		return l.addr, true
 	}
-	if (silent || polls >= headStart || s.isSpare(l.addr) && len(s.queue) == 0) && len(r.others) < len(r.addrs) {
-		o, err := r.conn.acquireLink(r.addrs[len(r.others)])
+
+	// Dial one more address on each poll. An address gets no head start if it has been silent, or if it
+	// is no more promising than the rest.
+	onlySpares := s.isSpare(l.addr) && len(s.queue) == 0
+	due := polls >= headStart || silent || onlySpares
+	if due && len(r.others) < len(r.addrs) {
+		other, err := r.conn.acquireLink(r.addrs[len(r.others)])
 		if err != nil {
 			return "", true
 		}
-		o.cc.Connect()
-		r.others = append(r.others, o)
+
+		other.cc.Connect()
+		r.others = append(r.others, other)
 	}
+
 	if i := slices.IndexFunc(r.others, (*link).ready); i >= 0 {
 		return r.others[i].addr, true
 	}
@@ -116,44 +151,27 @@ func (r *dialRace) step(polls int) (faster string, done bool) {
 // wait returns at the next poll, or when the attempt's link leaves state.
 func (r *dialRace) wait(ctx context.Context, state connectivity.State, polls int) {
 	l := r.link
+
+	// Poll less often once every address has been dialed, because slow handshakes need the CPU.
 	interval := connectPoll
-	if l.silence() >= tryTimeout && l.accepted.Load() && polls > len(r.addrs) {
-		interval *= 4 // every address has been dialed, and the handshakes need the CPU
+	slowHandshake := l.silence() >= tryTimeout && l.accepted.Load()
+	if slowHandshake && polls > len(r.addrs) {
+		interval *= 4
 	}
+
 	due := time.Now().Add(interval)
 	poll, cancel := context.WithDeadline(ctx, due)
 	defer cancel()
 	l.cc.WaitForStateChange(poll, state)
-	runtime.Gosched() // a timer runs ahead of the goroutines that have network input
+
+	// A timer runs ahead of the goroutines that have network input. Let those finish their dials.
+	runtime.Gosched()
 	r.lag = max(r.lag/2, time.Since(due))
 }
 
+// close releases the other links. Those to known addresses stay in the pool, and keep connecting.
 func (r *dialRace) close() {
-	for _, o := range r.others {
-		r.conn.releaseLink(o, false)
+	for _, other := range r.others {
+		r.conn.releaseLink(other, false)
 	}
-}
-
-// ready reports whether a call on l needs no handshake.
-func (l *link) ready() bool { return l.cc.GetState() == connectivity.Ready }
-
-// silence returns how long l's address has left dials unanswered, or 0.
-func (l *link) silence() time.Duration {
-	if since := l.unansweredSince.Load(); since != nil {
-		return time.Since(*since)
-	}
-	return 0
-}
-
-// queued reports whether l's handshake waits at a busy member. Another dial would only add to the queues.
-func (l *link) queued() bool {
-	at := l.queuedAt.Load()
-	return at != nil && time.Since(*at) < queuedTimeout && l.cc.GetState() == connectivity.Connecting
-}
-
-// stale reports whether a dial that continued in the background should be started again.
-func (l *link) stale() bool {
-	state := l.cc.GetState()
-	return state == connectivity.TransientFailure || state == connectivity.Connecting &&
-		time.Since(l.created) > redialAfter && !l.accepted.Load()
 }

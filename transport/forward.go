@@ -12,8 +12,16 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
+// A member that cannot serve a call redirects the client to the leader, or to the delegate of the
+// call's domain. But the client may be unable to reach that node, for example from behind a load
+// balancer. It then returns to the member, called the referrer, and repeats the call with a header
+// that asks the member to forward it.
+//
+// Forwarding costs an extra hop, so a client asks for it only for an address that it has recently
+// failed to reach. Conn.unreachable remembers those.
+
 const (
-	// retryAfterTimeout is how long other members forward to a node that did not respond.
+	// retryAfterTimeout is how long an address counts as unreachable if it did not respond.
 	retryAfterTimeout = 30 * time.Second
 	// retryAfterRefusal is the same for a connection that failed without a timeout. It is short,
 	// because another try is cheap, the member may only be restarting, and a session that is opened
@@ -24,56 +32,77 @@ const (
 // unreachable records a failure to reach an address.
 type unreachable struct {
 	err   error
-	until time.Time
+	until time.Time // when the address deserves another try
 }
 
-// forwarding returns a visitor that repeats a redirected call at the same member, asking it to
-// forward the call, if the leader or delegate is known to be unreachable.
+// forwarding wraps the function that makes a search's call at each node. The result also records which
+// addresses are reachable, and asks a member to forward a call that it redirects to one that is not.
 func (c *Conn) forwarding(visit visitor) visitor {
 	return func(try context.Context, l *link, s *search) error {
 		err := c.verifyUnknown(try, l)
 		if err == nil {
 			err = visit(try, l, s)
 		}
-		if err != nil && try.Err() == context.Canceled && context.Cause(try) != errFrozen {
-			return err // the caller gave up, which says nothing about the node
+
+		if err != nil && callerGaveUp(try) {
+			return err // this says nothing about the node
 		}
 		c.recordReachability(try, l, s, err)
-		redirect, ok := errors.AsType[*leases.NotLeaderError](err)
-		if !ok || c.cfg.Direct {
+
+		redirect, redirected := errors.AsType[*leases.NotLeaderError](err)
+		if !redirected || c.cfg.Direct {
 			return err
 		}
+
+		// Pin this member's cluster now. The address that it names may lead to another from here.
 		if c.isAdvertised(redirect.Leader) && c.pinnedCluster() == nil {
-			_ = c.verifyCluster(try, l) // pin this cluster, not the one at the leader's address
+			_ = c.verifyCluster(try, l)
 		}
+
 		c.mu.Lock()
-		direct := c.unreachableError(redirect.Leader)
+		leaderErr := c.unreachableError(redirect.Leader)
 		c.mu.Unlock()
-		if direct == nil {
+
+		// Let the search follow the redirect. If that fails, markUnreachable brings it back here.
+		if leaderErr == nil {
 			if !s.forwarded {
 				s.referrer = l.addr
 			}
 			return err
 		}
+
 		s.referrer = ""
 		s.forwarded = true
-		forwarded := visit(metadata.AppendToOutgoingContext(try, wire.ForwardHeader, "true"), l, s)
-		if !errors.Is(forwarded, leases.ErrUnavailable) {
-			return forwarded
+		forwardErr := visit(metadata.AppendToOutgoingContext(try, wire.ForwardHeader, "true"), l, s)
+		if !errors.Is(forwardErr, leases.ErrUnavailable) {
+			return forwardErr
 		}
-		s.failures = append(s.failures, failure{addr: redirect.Leader, err: direct})
+
+		// The member cannot help either. Report the redirect, and why the client could not follow it.
+		s.failures = append(s.failures, failure{addr: redirect.Leader, err: leaderErr})
 		return err
 	}
 }
 
+// callerGaveUp reports whether an attempt was canceled, and not because its node failed a probe.
+func callerGaveUp(try context.Context) bool {
+	return try.Err() == context.Canceled && context.Cause(try) != errFrozen
+}
+
 // recordReachability decides from the result of a call whether other members should forward the next ones.
 func (c *Conn) recordReachability(try context.Context, l *link, s *search, err error) {
-	silent := err != nil && (contextDone(try) || !l.ready())
-	s.responded = s.responded || !silent && s.domain == ""
+	responded := err == nil
+	if !responded {
+		responded = !contextDone(try) && l.ready()
+	}
+	if responded && s.domain == "" {
+		s.responded = true
+	}
+
 	switch {
-	case errors.Is(err, leases.ErrWrongCluster), rejectsToken(err), silent && contextDone(try):
+	case refusesClient(err), !responded && contextDone(try):
 		c.markUnreachable(s, l.addr, err, retryAfterTimeout)
-	case silent:
+	case !responded:
 		c.markUnreachable(s, l.addr, err, retryAfterRefusal)
 	default:
 		c.mu.Lock()
@@ -82,12 +111,16 @@ func (c *Conn) recordReachability(try context.Context, l *link, s *search, err e
 	}
 }
 
-// lacksKeys reports whether a member cannot verify this client's token, as after a restart during an
-// outage of the issuer. Another member may still have the keys, and can forward the call.
-func lacksKeys(err error) bool { return errors.Is(err, leases.CauseNoIssuerKeys) }
+// refusesClient reports whether a node is of no use to this client although it responds. It belongs to
+// another cluster, or cannot verify the client's token. Another member may accept the token, and can
+// forward the call.
+func refusesClient(err error) bool {
+	return errors.Is(err, leases.ErrWrongCluster) || lacksKeys(err) || errors.Is(err, leases.ErrUnauthenticated)
+}
 
-// rejectsToken is lacksKeys, but includes a member whose policy lists other issuers.
-func rejectsToken(err error) bool { return lacksKeys(err) || errors.Is(err, leases.ErrUnauthenticated) }
+// lacksKeys reports whether a member does not have the keys of the token's issuer, as after a restart
+// during an outage of that issuer.
+func lacksKeys(err error) bool { return errors.Is(err, leases.CauseNoIssuerKeys) }
 
 // markUnreachable makes members forward calls to addr for the time d. If a member has just
 // redirected s to addr, s returns to that member.
@@ -96,10 +129,12 @@ func (c *Conn) markUnreachable(s *search, addr string, err error, d time.Duratio
 		s.retry(s.referrer)
 		s.referrer = ""
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	maps.DeleteFunc(c.unreachable, func(_ string, u unreachable) bool { return time.Now().After(u.until) })
-	c.unreachable[addr] = unreachable{err, time.Now().Add(d)}
+	c.unreachable[addr] = unreachable{err: err, until: time.Now().Add(d)}
 }
 
 // unreachableError returns why addr recently failed, or nil. The caller must hold mu.
@@ -108,15 +143,18 @@ func (c *Conn) unreachableError(addr string) error {
 	if !ok || time.Now().After(u.until) {
 		return nil
 	}
-	if l := c.links[addr]; l != nil && l.refs == 0 && l.ready() &&
-		!errors.Is(u.err, leases.ErrWrongCluster) && !rejectsToken(u.err) {
-		return nil // a dial has completed since
+
+	// If an unused link is connected, a dial has completed in the background since the failure.
+	l := c.links[addr]
+	connectedSince := l != nil && l.refs == 0 && l.ready()
+	if connectedSince && !refusesClient(u.err) {
+		return nil
 	}
 	return u.err
 }
 
-// withHeaders returns ctx with coordd's outgoing headers from from. A stream outlives the try that
-// opens it.
+// withHeaders returns ctx with coordd's outgoing headers from from, and no others. A stream needs
+// this because it outlives the context of the attempt that opens it.
 func withHeaders(ctx, from context.Context) context.Context {
 	md, _ := metadata.FromOutgoingContext(from)
 	maps.DeleteFunc(md, func(key string, _ []string) bool {

@@ -4,75 +4,117 @@ import (
 	"context"
 	"errors"
 
-	"google.golang.org/grpc/metadata"
-
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
+// These are the calls about leases that need no session. Each must reach the node that grants the name:
+// the delegate of its domain if it has one, as in @jobs/42, and otherwise the serving node. A search
+// finds that node (search.go). The calls can be repeated safely, so the search moves on after a lost
+// response.
+
 // Get implements leases.Reader. It finds the serving node as Open does.
-func (c *Conn) Get(ctx context.Context, name string) (s leases.State, err error) {
+func (c *Conn) Get(ctx context.Context, name string) (leases.State, error) {
 	if err := leases.ValidateName(name); err != nil {
 		return leases.State{}, err
 	}
-	err = c.callServingNode(ctx, name, func(ctx context.Context, node coorddv1.CoorddClient) error {
-		r, err := node.Get(ctx, &coorddv1.GetRequest{Name: name})
-		if err == nil {
-			s, err = wire.FromLeaseStatus(r.Lease)
+
+	var state leases.State
+	err := c.callServingNode(ctx, name, func(ctx context.Context, node coorddv1.CoorddClient) error {
+		resp, err := node.Get(ctx, &coorddv1.GetRequest{Name: name})
+		if err != nil {
+			return err
 		}
+
+		state, err = wire.FromLeaseStatus(resp.Lease)
 		return err
 	})
-	return s, err
+	return state, err
 }
 
 // List implements leases.Reader.
-func (c *Conn) List(ctx context.Context, prefix, after string, limit int) (p leases.Page, err error) {
+func (c *Conn) List(ctx context.Context, prefix, after string, limit int) (leases.Page, error) {
 	if err := leases.ValidateList(prefix, after, limit); err != nil {
 		return leases.Page{}, err
 	}
 
+	// In fallback mode, a list reads every shard from the arbiter, which is slow. That cannot happen to
+	// a member's own call, because members forward only to a Raft leader or a delegate.
 	s := c.newSearch(leases.DomainOf(prefix))
-	// In fallback mode, a list reads every shard. Members forward only to a Raft leader or a delegate.
 	s.slow = s.domain == "" && !c.cfg.Direct
-	err = c.read(ctx, s, func(ctx context.Context, node coorddv1.CoorddClient) error {
-		r, err := node.List(ctx, &coorddv1.ListRequest{Prefix: prefix, After: after, Limit: uint32(limit)})
-		if err == nil {
-			p, err = wire.FromListResponse(r)
+
+	var page leases.Page
+	err := c.read(ctx, s, func(ctx context.Context, node coorddv1.CoorddClient) error {
+		resp, err := node.List(ctx, &coorddv1.ListRequest{Prefix: prefix, After: after, Limit: uint32(limit)})
+		if err != nil {
+			return err
 		}
+
+		page, err = wire.FromListResponse(resp)
 		return err
 	})
-	return p, err
+	return page, err
 }
 
 // Queue implements leases.Reader. It returns at most the first 8192 waiters.
-func (c *Conn) Queue(ctx context.Context, name string) (waiters []leases.Waiter, err error) {
+func (c *Conn) Queue(ctx context.Context, name string) ([]leases.Waiter, error) {
 	if err := leases.ValidateName(name); err != nil {
 		return nil, err
 	}
-	err = c.callServingNode(ctx, name, func(ctx context.Context, node coorddv1.CoorddClient) error {
-		r, err := node.Queue(ctx, &coorddv1.QueueRequest{Name: name})
-		if err == nil {
-			waiters, err = wire.FromQueueResponse(r)
+
+	var waiters []leases.Waiter
+	err := c.callServingNode(ctx, name, func(ctx context.Context, node coorddv1.CoorddClient) error {
+		resp, err := node.Queue(ctx, &coorddv1.QueueRequest{Name: name})
+		if err != nil {
+			return err
 		}
+
+		waiters, err = wire.FromQueueResponse(resp)
 		return err
 	})
 	return waiters, err
 }
 
-// TryRenew renews one lease in one round trip, without a session. If decided is true, err is nil or matches
-// leases.ErrNotHeld. Otherwise the caller should try a session.
-func (c *Conn) TryRenew(ctx context.Context, session leases.ID, held leases.Ref) (decided bool, err error) {
-	r := &coorddv1.RenewRequest{Name: held.Name, Session: session.String(), Token: uint64(held.Token)}
-	renew := func(ctx context.Context, node coorddv1.CoorddClient) error {
-		if _, err = node.Renew(ctx, r); errors.Is(err, leases.ErrNotHeld) {
-			return nil
-		}
-		return err
+// Check implements leases.Reader.
+func (c *Conn) Check(ctx context.Context, name string, token tokens.Token) (leases.CheckResult, error) {
+	ref := leases.Ref{Name: name, Token: token}
+	if err := ref.Validate(); err != nil {
+		return leases.CheckResult{}, err
 	}
-	decided = c.callServingNode(withHeaders(ctx, ctx), held.Name, renew) == nil
-	return decided, err
+
+	var result leases.CheckResult
+	err := c.callServingNode(ctx, name, func(ctx context.Context, node coorddv1.CoorddClient) error {
+		resp, err := node.Check(ctx, &coorddv1.CheckRequest{Name: name, Token: uint64(token)})
+		if err != nil {
+			return err
+		}
+
+		result, err = wire.FromCheckResponse(ref, resp)
+		return err
+	})
+	return result, err
+}
+
+// TryRenew renews one lease in one round trip, without opening a session. Members use it to forward a
+// renewal. If decided is true, err is nil or matches leases.ErrNotHeld. Otherwise the caller should try
+// a session.
+func (c *Conn) TryRenew(ctx context.Context, session leases.ID, held leases.Ref) (decided bool, err error) {
+	req := &coorddv1.RenewRequest{Name: held.Name, Session: session.String(), Token: uint64(held.Token)}
+
+	var renewErr error // from the last node that was asked
+	renew := func(ctx context.Context, node coorddv1.CoorddClient) error {
+		_, renewErr = node.Renew(ctx, req)
+		if errors.Is(renewErr, leases.ErrNotHeld) {
+			return nil // that is an answer, so the search ends
+		}
+		return renewErr
+	}
+
+	// Pass on only coordd's own headers.
+	searchErr := c.callServingNode(withHeaders(ctx, ctx), held.Name, renew)
+	return searchErr == nil, renewErr
 }
 
 // callServingNode performs a read at the node that serves a name or prefix. It does not retry an
@@ -89,69 +131,18 @@ func (c *Conn) read(ctx context.Context, s *search, rpc func(context.Context, co
 	err := c.runSearch(ctx, s, func(ctx context.Context, l *link, _ *search) error {
 		err := rpc(ctx, coorddv1.NewCoorddClient(l.cc))
 		if err == nil {
-			err = c.verifyCluster(ctx, l)
+			err = c.verifyCluster(ctx, l) // the response does not say which cluster it is from
 		}
+
+		// Every node would reject the request, so end the search as if it had succeeded.
 		if isFinalForRead(err) {
 			rejected = err
 			return nil
 		}
 		return wire.ReadError(err)
 	})
-	if err == nil {
-		err = rejected
-	}
-	return err
-}
-
-// verifyCluster checks that l leads to the pinned cluster, pinning it if necessary. Read responses
-// carry no cluster ID, and a position from one cluster is meaningless in another.
-func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
-	dial := l.dials.Load()
-	if l.verifiedDial.Load() == dial && c.pinnedCluster() != nil {
-		return nil
-	}
-
-	// With the headers of a forwarded call, the leader would respond in place of the member.
-	md, _ := metadata.FromOutgoingContext(ctx)
-	md.Delete(wire.ForwardHeader)
-	r, err := c.nodeStatus(metadata.NewOutgoingContext(ctx, md), l, "")
 	if err != nil {
 		return err
 	}
-
-	cluster, err := leases.ParseID(r.GetCluster().GetCluster())
-	if err != nil {
-		return &leases.UnavailableError{Reason: "node did not report a cluster ID"}
-	}
-	if err := c.checkCluster(cluster, true); err != nil {
-		return err
-	}
-
-	var members []string
-	for _, m := range r.GetCluster().GetMembers() {
-		members = append(members, m.GetAddress())
-		if m.GetName() == r.GetCluster().GetNode() {
-			c.learnBackend(l.addr, m.GetAddress())
-		}
-	}
-
-	l.verifiedDial.Store(dial)
-	c.learnMembers(members)
-	return nil
-}
-
-// Check implements leases.Reader.
-func (c *Conn) Check(ctx context.Context, name string, token tokens.Token) (check leases.CheckResult, err error) {
-	h := leases.Ref{Name: name, Token: token}
-	if err := h.Validate(); err != nil {
-		return leases.CheckResult{}, err
-	}
-	err = c.callServingNode(ctx, name, func(ctx context.Context, node coorddv1.CoorddClient) error {
-		r, err := node.Check(ctx, &coorddv1.CheckRequest{Name: name, Token: uint64(token)})
-		if err == nil {
-			check, err = wire.FromCheckResponse(h, r)
-		}
-		return err
-	})
-	return check, err
+	return rejected
 }

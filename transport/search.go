@@ -10,13 +10,17 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// A call finds its node in three parts. A search chooses each address and its timeout (this file). An attempt
-// connects to that address and makes the call (attempt.go). If all fail, search_error.go explains why.
+// Most calls need one particular node: the serving node, which grants leases, or the delegate, which
+// grants those of one domain. The client does not know where that is, so it searches. This file
+// chooses each address and its timeout. An attempt connects to that address and makes the call
+// (attempt.go). If all fail, search_error.go explains why.
 
-// Limits of one search for the serving node.
+// Limits of one search.
 const (
+	// maxHints limits the redirects that a search follows.
 	maxHints = 3
-	// tryTimeout keeps a hung node from using up the time for the others.
+	// tryTimeout keeps a hung node from using up the time for the others. The last address gets
+	// lastTryTimeout.
 	tryTimeout     = time.Second
 	lastTryTimeout = 3 * time.Second
 )
@@ -27,71 +31,121 @@ const maxDelegates = 4096
 // visitor makes a call at one node of a search. It returns nil if the search is over.
 type visitor func(context.Context, *link, *search) error
 
-// search is one pass over the candidate addresses. It tries each once, except after retry.
+// search is one pass over the candidate addresses, and belongs to one goroutine.
+//
+// It tries the queue first, and then the spare addresses. The queue starts with the configured
+// addresses, and a node that redirects the call puts the leader at its front. The spare addresses
+// come last because only the members have named them, so the client may be unable to reach them.
+//
+// Each address is tried once, with three exceptions: retry returns to a member that can forward the
+// call, postpone to an address that was slow to connect, and attempt.call to one that seemed frozen.
 type search struct {
 	// The caller sets these.
 	wanted       string        // the kind of node, for the error message
 	domain       string        // set in a search for a delegate
 	timeout      time.Duration // per address; 0 selects tryTimeout and lastTryTimeout
-	fullDeadline bool          // do not reserve part of the deadline for later addresses
-	long         bool          // reserve only a fifth of it at first
+	fullDeadline bool          // reserve none of the deadline for later addresses
+	long         bool          // reserve only a fifth of it, until a node has responded or timed out
 	slow         bool          // a connected node may use arbiterTimeout while it passes its probes
 
 	// These order the addresses.
 	queue      []string // addresses still to try, in order
-	discovered []string // member addresses that are not configured
-	spare      []string // those still to try, after the queue
-	avoid      string   // a recently failed address, tried last
+	spare      []string // addresses to try after the queue
+	discovered []string // what spare was at the start; see Conn.discovered
+	avoid      string   // a recently failed address, which stays last in the queue, or empty
 	tried      map[string]bool
 
 	// The attempts record what they learn here.
-	hints     int
-	leader    string   // the latest hint
-	referrer  string   // a member that can forward the call if leader is unreachable
+	hints     int      // the number of redirects followed
+	leader    string   // where the latest one led, or empty
+	referrer  string   // a member that can forward the call if leader is unreachable, or empty
 	forwarded bool     // a member has been asked to forward the call
-	responded bool     // a node has responded that it is not serving
+	responded bool     // a node has responded, in a search for the serving node
 	frozen    []string // addresses that failed a probe
 	failures  []failure
 }
 
+// newSearch returns a search of addrs, in order, but with first before them and avoid at the end.
+// Both of those may be empty.
 func newSearch(addrs []string, first, avoid string) *search {
 	s := &search{wanted: "serving node", avoid: avoid, tried: make(map[string]bool)}
 	for _, addr := range addrs {
-		s.add(addr, false)
+		s.moveToBack(addr)
 	}
 	if first != "" {
-		s.add(first, true)
+		s.moveToFront(first)
 	}
 	return s
 }
 
-// add moves addr to the front or back of the queue. The avoided address always stays last.
-func (s *search) add(addr string, next bool) {
+// moveToFront makes addr the next address, unless it has been tried or is the avoided one.
+func (s *search) moveToFront(addr string) {
+	if addr == s.avoid {
+		s.moveToBack(addr)
+		return
+	}
 	if s.tried[addr] {
 		return
 	}
 
-	s.queue = slices.DeleteFunc(s.queue, func(a string) bool { return a == addr })
-	at := len(s.queue)
-	switch {
-	case addr == s.avoid:
-	case next:
-		at = 0
-	case at > 0 && s.queue[at-1] == s.avoid:
-		at--
+	s.queue = slices.Insert(without(s.queue, addr), 0, addr)
+}
+
+// moveToBack puts addr at the back of the queue, unless it has been tried. The avoided address stays
+// behind it.
+func (s *search) moveToBack(addr string) {
+	if s.tried[addr] {
+		return
 	}
 
+	s.queue = without(s.queue, addr)
+	at := len(s.queue)
+	if at > 0 && s.queue[at-1] == s.avoid {
+		at--
+	}
 	s.queue = slices.Insert(s.queue, at, addr)
+}
+
+// without removes addr from addrs, in place.
+func without(addrs []string, addr string) []string {
+	return slices.DeleteFunc(addrs, func(a string) bool { return a == addr })
 }
 
 // retry queues addr again.
 func (s *search) retry(addr string) {
 	delete(s.tried, addr)
-	s.add(addr, false)
+	s.moveToBack(addr)
+}
+
+// postpone undoes next for addr and puts a faster address ahead of it. The two may be the same.
+func (s *search) postpone(addr, faster string) {
+	delete(s.tried, addr)
+	rest := without(s.queue, faster)
+	s.queue = append(slices.Compact([]string{faster, addr}), rest...)
+}
+
+// hint follows a redirect to leader, which may be empty.
+func (s *search) hint(leader string) {
+	if leader == "" || s.tried[leader] || s.hints == maxHints {
+		return
+	}
+
+	s.hints++
+	s.leader = leader
+	s.moveToFront(leader)
+}
+
+// recordFailure adds f to the failures, and follows its redirect if it has one.
+func (s *search) recordFailure(f failure) {
+	s.failures = append(s.failures, f)
+	if redirect, ok := errors.AsType[*leases.NotLeaderError](f.err); ok {
+		s.hint(redirect.Leader)
+	}
 }
 
 // next returns the next address, or "" if none is left.
-func (s *search) next() (addr string) {
+func (s *search) next() string {
+	var addr string
 	switch {
 	case len(s.queue) > 0:
 		addr = s.queue[0]
@@ -102,37 +156,15 @@ func (s *search) next() (addr string) {
 		return ""
 	}
 
-	s.spare = slices.DeleteFunc(s.spare, func(a string) bool { return a == addr })
+	s.spare = without(s.spare, addr)
 	s.tried[addr] = true
-	if s.slow && slices.Contains(s.frozen, addr) && slices.ContainsFunc(s.failures, failure.isResponse) {
-		return s.next() // the network is not slow, and the others may soon have a leader
+
+	// A slow call does not return to a frozen node once another has responded. The network is then
+	// not to blame, and the others may soon have a leader.
+	if s.slow && s.isFrozen(addr) && slices.ContainsFunc(s.failures, failure.isResponse) {
+		return s.next()
 	}
 	return addr
-}
-
-// timeoutFor returns the time limit for the address that next has just returned.
-func (s *search) timeoutFor(ctx context.Context, addr string) time.Duration {
-	limit := tryTimeout
-	if len(s.queue) == 0 && (addr != s.avoid || len(s.tried) == 1) && (len(s.spare) == 0 || !s.isSpare(addr)) {
-		limit = lastTryTimeout
-	}
-
-	limit = cmp.Or(s.timeout, limit)
-	end, hasDeadline := ctx.Deadline()
-	if !hasDeadline || s.fullDeadline {
-		return limit
-	}
-
-	shares := len(s.queue) + 1 // leave time for the other addresses
-	if shares == 1 && (s.referrer != "" || len(s.spare) > 0) {
-		shares++
-	}
-
-	share := time.Until(end) / time.Duration(shares)
-	if s.long && !slices.ContainsFunc(s.failures, func(f failure) bool { return f.responded || f.timedOut }) {
-		share = max(share, time.Until(end)/5*4)
-	}
-	return min(limit, share)
 }
 
 // isSpare reports whether addr is a candidate only because it was discovered.
@@ -140,29 +172,73 @@ func (s *search) isSpare(addr string) bool {
 	return addr != s.leader && slices.Contains(s.discovered, addr)
 }
 
-// postpone undoes next for addr and puts a faster address ahead of it.
-func (s *search) postpone(addr, faster string) {
-	delete(s.tried, addr)
-	rest := slices.DeleteFunc(s.queue, func(a string) bool { return a == faster })
-	s.queue = append(slices.Compact([]string{faster, addr}), rest...)
+func (s *search) isFrozen(addr string) bool { return slices.Contains(s.frozen, addr) }
+
+// timeoutFor returns the time limit for the address that next has just returned.
+func (s *search) timeoutFor(ctx context.Context, addr string) time.Duration {
+	limit := tryTimeout
+	if s.isLastTry(addr) {
+		limit = lastTryTimeout
+	}
+	limit = cmp.Or(s.timeout, limit)
+
+	end, hasDeadline := ctx.Deadline()
+	if !hasDeadline || s.fullDeadline {
+		return limit
+	}
+
+	// Divide the time that is left among this address and the queued ones. After the last of those,
+	// keep one share for a forwarded call or the spare addresses.
+	shares := len(s.queue) + 1
+	hasMore := s.referrer != "" || len(s.spare) > 0
+	if shares == 1 && hasMore {
+		shares++
+	}
+	share := time.Until(end) / time.Duration(shares)
+
+	respondedOrTimedOut := func(f failure) bool { return f.responded || f.timedOut }
+	if s.long && !slices.ContainsFunc(s.failures, respondedOrTimedOut) {
+		share = max(share, time.Until(end)/5*4)
+	}
+
+	return min(limit, share)
 }
 
-// recordFailure also moves a leader that the error names to the front of the queue.
-func (s *search) recordFailure(f failure) {
-	s.failures = append(s.failures, f)
-	if other, ok := errors.AsType[*leases.NotLeaderError](f.err); ok {
-		s.hint(other.Leader)
-	}
+// isLastTry reports whether addr is the last good candidate, and so deserves more time.
+func (s *search) isLastTry(addr string) bool {
+	failedRecently := addr == s.avoid && len(s.tried) != 1 // unless it is all there is
+	oneOfSeveralSpares := len(s.spare) > 0 && s.isSpare(addr)
+	return len(s.queue) == 0 && !failedRecently && !oneOfSeveralSpares
 }
 
-func (s *search) hint(leader string) {
-	if leader == "" || s.tried[leader] || s.hints == maxHints {
-		return
+// newSearch returns a search for the delegate of domain, or for the serving node if domain is empty.
+// It starts where that node was last found. That hint is used only once.
+func (c *Conn) newSearch(domain string) *search {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	if domain == "" {
+		first := c.first
+		c.first = ""
+		return newSearch(rotated(c.addrs, c.start), first, c.avoid)
 	}
-	s.hints++
-	s.leader = leader
-	s.add(leader, true)
+
+	// Keep the configured order, because the first member that is asked takes a free domain.
+	s := newSearch(c.addrs, c.delegates[domain], "")
+	s.wanted = "delegate for " + domain
+	s.domain = domain
+	delete(c.delegates, domain)
+
+	for _, addr := range c.addrs {
+		if c.unreachableError(addr) != nil {
+			s.moveToBack(addr)
+		}
+	}
+	return s
 }
+
+// rotated returns a copy of addrs that begins at the index start and wraps around.
+func rotated(addrs []string, start int) []string { return slices.Concat(addrs[start:], addrs[:start]) }
 
 // searchFor finds the node that serves a domain, or the serving node if domain is empty, by calling
 // visit on each address until it returns nil.
@@ -170,22 +246,23 @@ func (c *Conn) searchFor(ctx context.Context, domain string, visit visitor) erro
 	return c.runSearch(ctx, c.newSearch(domain), visit)
 }
 
-// runSearch is searchFor with a search from newSearch.
+// runSearch is searchFor with a search from newSearch. It records where the next one should start.
 func (c *Conn) runSearch(ctx context.Context, s *search, visit visitor) error {
-	domain := s.domain
 	addr, err := c.walk(ctx, s, c.forwarding(visit))
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	switch {
-	case domain == "" && addr != "":
+	case s.domain == "" && addr != "":
 		c.first = addr
-	case domain == "":
+	case s.domain == "":
 		c.start = (c.start + 1) % len(c.addrs)
 	case addr != "":
 		if len(c.delegates) == maxDelegates {
 			clear(c.delegates)
 		}
-		c.delegates[domain] = addr
+		c.delegates[s.domain] = addr
 	}
 	return err
 }
@@ -197,50 +274,38 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 		return "", errConnClosed
 	}
 	defer c.running.Done()
+
+	// Closing the Conn ends the search.
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	defer context.AfterFunc(c.ctx, func() { cancel(errConnClosed) })()
-	if err := c.awaitBackoff(ctx, true); err != nil {
+	stop := context.AfterFunc(c.ctx, func() { cancel(errConnClosed) })
+	defer stop()
+
+	if err := c.awaitBackoff(ctx, waitUnlessConnected); err != nil {
 		return "", err
 	}
 
 	c.postponeBusy(s)
 	s.discovered = c.discovered(s.domain)
 	s.spare = slices.Clone(s.discovered)
+
 	for !contextDone(ctx) {
 		addr := s.next()
 		if addr == "" {
 			break
 		}
+
 		l, err := c.acquireLink(addr)
 		if err != nil {
 			s.recordFailure(failure{addr: addr, err: err})
-		} else if result := (attempt{c, s, l}).run(ctx, visit); result != nil {
+			continue
+		}
+
+		a := attempt{conn: c, search: s, link: l}
+		if result := a.run(ctx, visit); result != nil {
 			return result.addr, result.err
 		}
 	}
+
 	return "", c.searchError(s)
-}
-
-// newSearch starts at the last known serving node or delegate. That hint is used only once. A search
-// for a delegate keeps the configured order, because the first member asked takes a free domain.
-func (c *Conn) newSearch(domain string) *search {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if domain == "" {
-		first := c.first
-		c.first = ""
-		return newSearch(slices.Concat(c.addrs[c.start:], c.addrs[:c.start]), first, c.avoid)
-	}
-
-	s := newSearch(c.addrs, c.delegates[domain], "")
-	s.wanted = "delegate for " + domain
-	s.domain = domain
-	delete(c.delegates, domain)
-	for _, addr := range c.addrs {
-		if c.unreachableError(addr) != nil {
-			s.add(addr, false)
-		}
-	}
-	return s
 }

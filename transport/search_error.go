@@ -14,102 +14,200 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
+// A search tries each address for a node that can serve a call (search.go). If it finds none, it has
+// one failure per address, and this file turns those into a single error. What that error matches
+// decides whether the caller retries. Its text has the form "cause; next step" (see package errs):
+//
+//	no serving node at a:7420, b:7420 (timed out after 1s), c:7420 (connection refused); check the ...
+
+// ErrNoServer means that every address refused the connection. It matches leases.ErrUnavailable.
+var ErrNoServer = errs.Errorf(leases.ErrUnavailable, "no server is listening")
+
+const seeStatus = "see coordd status for the cause"
+
 // failure is the result of an attempt after which the search went on.
 type failure struct {
 	addr      string
 	err       error
 	responded bool // err is the node's own error
-	timedOut  bool
+	timedOut  bool // the address was silent
 }
 
 func (f failure) isResponse() bool { return f.responded }
 
-// ErrNoServer means that every address refused the connection. It matches leases.ErrUnavailable.
-var ErrNoServer = errs.Errorf(leases.ErrUnavailable, "no server is listening")
+// allFailedWith reports whether s has tried its whole queue, and each failure matches one of targets.
+func (s *search) allFailedWith(targets ...error) bool {
+	other := func(f failure) bool { return !errs.IsAny(f.err, targets...) }
+	return len(s.queue) == 0 && !slices.ContainsFunc(s.failures, other)
+}
 
-// searchError returns the error of a failed search; see DialConfig.FailOnMismatch.
+// searchError returns the error of a failed search.
 func (c *Conn) searchError(s *search) error {
 	if c.ctx.Err() != nil {
 		return errConnClosed
-	} else if denial := c.denial(s); denial != nil {
-		return denial
+	}
+	if err := c.denial(s); err != nil {
+		return err
 	}
 
-	transient := func(f failure) bool { return !errs.IsAny(f.err, mux.ErrTLS, leases.ErrWrongCluster) }
-	if c.cfg.FailOnMismatch && !c.reached.Load() && len(s.queue) == 0 && !slices.ContainsFunc(s.failures, transient) {
+	failOnMismatch := c.cfg.FailOnMismatch && !c.reached.Load()
+	if failOnMismatch && s.allFailedWith(mux.ErrTLS, leases.ErrWrongCluster) {
 		return errs.Errorf(leases.ErrInvalid, "%v", s.err())
 	}
-
-	mayRun := func(f failure) bool { return !errors.Is(f.err, syscall.ECONNREFUSED) }
-	if len(s.failures) > 0 && len(s.queue) == 0 && !slices.ContainsFunc(s.failures, mayRun) {
+	if len(s.failures) > 0 && s.allFailedWith(syscall.ECONNREFUSED) {
 		return errs.Errorf(ErrNoServer, "%v", s.err())
 	}
 	return s.err()
 }
 
-// err summarizes a failed search: each distinct cause once, then the next step. It wraps the most
-// relevant failure, so it matches leases.ErrWrongCluster only if every failure does.
+// denial returns the latest access error of a failed search that counts, or nil. A search goes on after
+// such an error, because members load a new policy one by one.
+//
+// Another cluster denies a stranger without naming itself. So if the client's own cluster may be at
+// another address, a denial from an unknown address does not count. denial rewrites it as a failure to
+// reach the cluster, which the caller retries.
+func (c *Conn) denial(s *search) error {
+	mayBeElsewhere := slices.ContainsFunc(s.failures, func(f failure) bool {
+		plausible := f.responded || c.reached.Load()
+		return plausible && !isAccessError(f.err) && !errors.Is(f.err, leases.ErrWrongCluster)
+	})
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	for i, f := range slices.Backward(s.failures) {
+		if !isAccessError(f.err) {
+			continue
+		}
+
+		fromMember := f.addr == s.leader || c.leadsToMember(f.addr)
+		if fromMember || !mayBeElsewhere {
+			return f.err
+		}
+		s.failures[i].err = errs.Errorf(leases.ErrUnavailable, "%v", f.err)
+	}
+	return nil
+}
+
+// isAccessError reports whether a member rejected the caller.
+func isAccessError(err error) bool {
+	return errors.Is(err, leases.ErrDenied) || errors.Is(err, leases.ErrUnauthenticated)
+}
+
+// err describes a failed search. It wraps the most relevant failure, so it matches
+// leases.ErrWrongCluster only if every failure does.
 func (s *search) err() error {
 	if len(s.failures) == 0 {
 		return &leases.UnavailableError{Reason: "timed out before any node was tried"}
 	}
 
-	best := slices.MaxFunc(s.failures, func(a, b failure) int { return relevance(a.err) - relevance(b.err) }).err
-	redirect, _ := errors.AsType[*leases.NotLeaderError](best)
-	var timeout string // all hung nodes are reported together
+	byRelevance := func(a, b failure) int { return relevance(a.err) - relevance(b.err) }
+	best := slices.MaxFunc(s.failures, byRelevance).err
+
+	if err := s.singleCause(best); err != nil {
+		return err
+	}
+	return s.summary(best)
+}
+
+// relevance ranks errors by how much they say about the cause. A higher rank says more.
+func relevance(err error) int {
+	switch {
+	case errors.Is(err, leases.ErrWrongCluster):
+		return 0
+	case errors.Is(err, leases.ErrNoQuorum), errors.Is(err, leases.ErrExhausted):
+		return 3
+	case errors.Is(err, leases.ErrNotLeader), errors.Is(err, peers.ErrBehind):
+		return 2
+	default:
+		return 1
+	}
+}
+
+// singleCause returns an error that matches best if one failure explains the whole search, or else nil.
+func (s *search) singleCause(best error) error {
+	redirect, redirected := errors.AsType[*leases.NotLeaderError](best)
+
 	for _, f := range s.failures {
-		cause, next := errs.Split(f.err)
-		switch {
-		case f.responded && next != "" && relevance(f.err) == relevance(best):
-			return errs.Errorf(best, "%v", f.err) // the node knows the cause, so the others add nothing
-		case redirect != nil && f.addr == redirect.Leader && errors.Is(f.err, leases.ErrUnavailable):
-			if s.domain != "" {
-				return errs.Errorf(best, "the delegate of %s at %s is unavailable (%v); %s",
-					s.domain, f.addr, f.err, s.nextStep(best, false))
-			}
-			if f.responded {
-				return errs.Errorf(best, "the leader at %s is not serving (%v); %s", f.addr, f.err, seeStatus)
-			}
-			return errs.Errorf(best, "cannot reach the leader at %s (%v); %s", f.addr, f.err, s.nextStep(f.err, false))
-		case f.timedOut:
-			timeout = cause
+		// A node that gives advice knows the cause, so the others add nothing.
+		_, advice := errs.Split(f.err)
+		if f.responded && advice != "" && relevance(f.err) == relevance(best) {
+			return errs.Errorf(best, "%v", f.err)
+		}
+
+		if redirected && f.addr == redirect.Leader && errors.Is(f.err, leases.ErrUnavailable) {
+			return s.leaderError(best, f)
+		}
+	}
+	return nil
+}
+
+// leaderError describes the failure f of the leader or delegate that redirect names.
+func (s *search) leaderError(redirect error, f failure) error {
+	switch {
+	case s.domain != "":
+		return errs.Errorf(redirect, "the delegate of %s at %s is unavailable (%v); %s",
+			s.domain, f.addr, f.err, s.nextStep(redirect, false))
+	case f.responded:
+		return errs.Errorf(redirect, "the leader at %s is not serving (%v); %s", f.addr, f.err, seeStatus)
+	default:
+		return errs.Errorf(redirect, "cannot reach the leader at %s (%v); %s", f.addr, f.err, s.nextStep(f.err, false))
+	}
+}
+
+// summary returns an error that lists each distinct cause once, and ends with one next step.
+func (s *search) summary(best error) error {
+	// If no node has responded, a TLS failure says more than a node that is down.
+	responded := slices.ContainsFunc(s.failures, failure.isResponse)
+	tlsFailure := slices.IndexFunc(s.failures, func(f failure) bool { return errors.Is(f.err, mux.ErrTLS) })
+	if tlsFailure >= 0 && !responded {
+		best = s.failures[tlsFailure].err
+	}
+
+	advice := ""
+	for _, f := range s.failures {
+		_, next := errs.Split(f.err)
+		advice = cmp.Or(advice, next)
+	}
+
+	err := errs.Errorf(best, "no %s at %s", s.wanted, s.addrsByCause())
+	return errs.Advise(err, cmp.Or(advice, s.nextStep(best, responded)))
+}
+
+// addrsByCause lists the failures in the form "a, b (cause), c (other cause)".
+func (s *search) addrsByCause() string {
+	// The timeouts differ in length. Use the last one for all, so that hung nodes are listed together.
+	var timeout string
+	for _, f := range s.failures {
+		if f.timedOut {
+			timeout, _ = errs.Split(f.err)
 		}
 	}
 
-	var causes []string
+	var causes []string                // in the order of their first failures
 	addrs := make(map[string][]string) // by cause
-	responded := false
-	advice := ""
 	for _, f := range s.failures {
-		cause, next := errs.Split(f.err)
+		cause, _ := errs.Split(f.err)
 		if f.timedOut {
 			cause = timeout
 		}
+
 		if addrs[cause] == nil {
 			causes = append(causes, cause)
 		}
 		if addr := dialAddr(f.addr); !slices.Contains(addrs[cause], addr) {
 			addrs[cause] = append(addrs[cause], addr)
 		}
-		responded, advice = responded || f.responded, cmp.Or(advice, next)
 	}
 
-	mismatch := slices.IndexFunc(s.failures, func(f failure) bool { return errors.Is(f.err, mux.ErrTLS) })
-	if mismatch >= 0 && !responded { // it says more than a node that is down
-		best = s.failures[mismatch].err
-	}
-
+	groups := make([]string, len(causes))
 	for i, cause := range causes {
-		causes[i] = fmt.Sprintf("%s (%s)", strings.Join(addrs[cause], ", "), cause)
+		groups[i] = fmt.Sprintf("%s (%s)", strings.Join(addrs[cause], ", "), cause)
 	}
-
-	err := errs.Errorf(best, "no %s at %s", s.wanted, strings.Join(causes, ", "))
-	return errs.Advise(err, cmp.Or(advice, s.nextStep(best, responded)))
+	return strings.Join(groups, ", ")
 }
 
-const seeStatus = "see coordd status for the cause"
-
-// nextStep returns the advice for a failure that has none of its own.
+// nextStep returns the advice for a failure that has none of its own. responded says whether any node did.
 func (s *search) nextStep(err error, responded bool) string {
 	switch {
 	case s.domain != "" && errors.Is(err, leases.ErrNotLeader):
@@ -126,46 +224,7 @@ func (s *search) nextStep(err error, responded bool) string {
 		return "check the certificate, key and CA on both sides"
 	case responded:
 		return seeStatus
+	default:
+		return "check the nodes, their addresses and the network"
 	}
-	return "check the nodes, their addresses and the network"
-}
-
-// isAccessError reports whether a member rejected the caller.
-func isAccessError(err error) bool {
-	return errors.Is(err, leases.ErrDenied) || errors.Is(err, leases.ErrUnauthenticated)
-}
-
-// relevance ranks errors by how much they say about the cause.
-func relevance(err error) int {
-	switch {
-	case errors.Is(err, leases.ErrWrongCluster):
-		return 0
-	case errors.Is(err, leases.ErrNoQuorum), errors.Is(err, leases.ErrExhausted):
-		return 3
-	case errors.Is(err, leases.ErrNotLeader), errors.Is(err, peers.ErrBehind):
-		return 2
-	}
-	return 1
-}
-
-// denial returns the latest denial of a failed search, if it counts. Members load a new policy one by one, so a search
-// goes on after it. Another cluster denies a stranger without naming itself. So a denial from an unknown address is
-// only a failure to reach the cluster, if that may be at another address.
-func (c *Conn) denial(s *search) error {
-	elsewhere := slices.ContainsFunc(s.failures, func(f failure) bool {
-		return (f.responded || c.reached.Load()) && !isAccessError(f.err) && !errors.Is(f.err, leases.ErrWrongCluster)
-	})
-
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for i, f := range slices.Backward(s.failures) {
-		if !isAccessError(f.err) {
-			continue
-		}
-		if !elsewhere || f.addr == s.leader || c.leadsToMember(f.addr) {
-			return f.err
-		}
-		s.failures[i].err = errs.Errorf(leases.ErrUnavailable, "%v", f.err)
-	}
-	return nil
 }

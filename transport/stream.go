@@ -14,14 +14,22 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// streamOpener opens a server stream.
+// Watches of leases and checkpoints, and subscriptions to topics, are gRPC server streams. This file
+// has their common part, readStream. A search for a node gives each address a short timeout, but a
+// stream may last for days. So two contexts are involved: try limits the wait for the first response,
+// which shows that the node works, and ctx limits the stream.
+//
+// A stream is never resumed here. The caller knows its position, and calls again.
+
+// streamOpener opens a server stream whose responses have the type R.
 type streamOpener[R any] func(context.Context, grpc.ClientConnInterface) (grpc.ServerStreamingClient[R], error)
 
 // nodeFinder tries nodes until begin returns nil for one.
 type nodeFinder func(ctx context.Context, begin func(try context.Context, l *link) error) error
 
+// findAnyNode is the nodeFinder for a stream that any node can serve.
 func (c *Conn) findAnyNode(ctx context.Context, begin func(context.Context, *link) error) error {
-	return c.callAnyNode(ctx, anyNodeCall{timeout: nodeTimeout, final: isFinalForRead, call: begin})
+	return c.readAnyNode(ctx, nodeTimeout, begin)
 }
 
 // readStream opens a stream at the first node that responds and calls on for each response. It
@@ -32,29 +40,35 @@ func readStream[R any](ctx context.Context, c *Conn, find nodeFinder, open strea
 		return errConnClosed
 	}
 	defer c.running.Done()
+
+	// Closing the Conn ends the stream.
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	defer context.AfterFunc(c.ctx, func() { cancel(errConnClosed) })()
-	t := &responseStream[R]{conn: c}
-	defer t.end()
-	if err := find(ctx, func(try context.Context, l *link) error { return t.begin(ctx, try, l, open) }); err != nil {
+	stop := context.AfterFunc(c.ctx, func() { cancel(errConnClosed) })
+	defer stop()
+
+	s := &responseStream[R]{conn: c}
+	defer s.end()
+
+	begin := func(try context.Context, l *link) error { return s.begin(ctx, try, l, open) }
+	if err := find(ctx, begin); err != nil {
 		return streamEndError(ctx, err)
 	}
 
-	for r := t.first; ; {
-		if err := on(r); err != nil {
+	resp := s.first
+	for {
+		if err := on(resp); err != nil {
 			return err
 		}
-		var err error
-		switch r, err = t.stream.Recv(); {
-		case errors.Is(err, io.EOF):
+
+		next, err := s.stream.Recv()
+		if errors.Is(err, io.EOF) {
 			return nil
-		case err != nil && ctx.Err() == nil:
-			c.recordAnyNodeResult(t.link.addr, policyChanged(wire.FromGRPC(err)))
-			return t.streamError(err)
-		case err != nil:
-			return streamEndError(ctx, err)
 		}
+		if err != nil {
+			return s.failed(ctx, err)
+		}
+		resp = next
 	}
 }
 
@@ -73,7 +87,7 @@ func streamEndError(ctx context.Context, err error) error {
 // responseStream is a stream whose first response has been read.
 type responseStream[R any] struct {
 	conn   *Conn
-	link   *link // nil if no stream is open
+	link   *link // the stream holds a reference; nil if no stream is open
 	stream grpc.ServerStreamingClient[R]
 	first  *R
 	cancel context.CancelCauseFunc
@@ -81,25 +95,32 @@ type responseStream[R any] struct {
 
 // begin opens a stream that lives as long as ctx. The first response must arrive within try.
 func (s *responseStream[R]) begin(ctx, try context.Context, l *link, open streamOpener[R]) error {
-	s.end() // an earlier try may have reached the wrong cluster
+	s.end() // an earlier try may have opened a stream, and then found that it leads to the wrong cluster
+
+	// try can cancel the stream only until stop is called.
 	ctx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(try, func() { cancel(context.Cause(try)) })
-	stream, err := open(withHeaders(ctx, try), l.cc)
+
 	var first *R
+	stream, err := open(withHeaders(ctx, try), l.cc)
 	if err == nil {
 		first, err = stream.Recv()
 	}
 	if errors.Is(err, io.EOF) {
 		err = &leases.UnavailableError{Reason: "node closed the stream without a response"}
 	}
-	if !stop() || err != nil {
+
+	inTime := stop()
+	if err != nil || !inTime {
 		cancel(nil)
 		return wire.ReadError(l.openError(try, err))
 	}
 
+	// The search is about to release its reference to the link.
 	s.conn.mu.Lock()
 	l.refs++
 	s.conn.mu.Unlock()
+
 	s.link = l
 	s.stream = stream
 	s.first = first
@@ -107,22 +128,36 @@ func (s *responseStream[R]) begin(ctx, try context.Context, l *link, open stream
 	return nil
 }
 
+// end closes the stream, if one is open.
 func (s *responseStream[R]) end() {
-	if s.link != nil {
-		s.cancel(nil)
-		s.conn.releaseLink(s.link, s.link.needsRedial(false))
-		s.link = nil
+	if s.link == nil {
+		return
 	}
+
+	s.cancel(nil)
+	s.conn.releaseLink(s.link, s.link.needsRedial(false))
+	s.link = nil
 }
 
-func (s *responseStream[R]) streamError(err error) error {
-	switch remoteErr := wire.FromGRPC(err); {
-	case errors.Is(remoteErr, leases.ErrUnauthenticated): // the next stream may have a later token
-		return errs.Errorf(leases.ErrUnavailable, "%v", remoteErr)
-	case !errors.Is(remoteErr, leases.ErrUnknownOutcome):
-		return wire.ReadError(remoteErr)
+// failed returns the caller's error for a stream whose Recv has failed with err.
+func (s *responseStream[R]) failed(ctx context.Context, err error) error {
+	if ctx.Err() != nil {
+		return streamEndError(ctx, err)
 	}
-	return &leases.UnavailableError{
-		Reason: fmt.Sprintf("lost connection to node at %s: %s", dialAddr(s.link.addr), status.Convert(err).Message()),
+
+	// The next call starts at another node, unless this one only wants to apply a new policy.
+	remote := wire.FromGRPC(err)
+	s.conn.recordAnyNodeResult(s.link.addr, policyChanged(remote))
+
+	switch {
+	case errors.Is(remote, leases.ErrUnauthenticated): // the next stream may have a later token
+		return errs.Errorf(leases.ErrUnavailable, "%v", remote)
+	case errors.Is(remote, leases.ErrUnknownOutcome): // the connection broke
+		addr := dialAddr(s.link.addr)
+		return &leases.UnavailableError{
+			Reason: fmt.Sprintf("lost connection to node at %s: %s", addr, status.Convert(err).Message()),
+		}
+	default:
+		return wire.ReadError(remote)
 	}
 }

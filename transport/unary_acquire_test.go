@@ -113,7 +113,7 @@ func TestDisconnectWithdrawsOnlyGeneratedAttempts(t *testing.T) {
 				}
 				ended := make(chan error, 1)
 				go func() {
-					_, err := client(t, n).Acquire(ctx, r)
+					_, err := rawClient(t, n).Acquire(ctx, r)
 					ended <- err
 				}()
 				within(t, "the call's arrival", reached)
@@ -164,7 +164,7 @@ func TestDeliveredGrantIsNotWithdrawn(t *testing.T) {
 	k := logAttempts(b, func(context.Context) error { return nil })
 	n := serve(t, b)
 	ctx, disconnect := context.WithCancel(t.Context())
-	if _, err := client(t, n).Acquire(ctx, &coorddv1.AcquireRequest{Name: "a", TtlMs: 5000}); err != nil {
+	if _, err := rawClient(t, n).Acquire(ctx, &coorddv1.AcquireRequest{Name: "a", TtlMs: 5000}); err != nil {
 		t.Fatal(err)
 	}
 	disconnect()
@@ -205,7 +205,7 @@ func TestUnknownOutcomesAreWithdrawn(t *testing.T) {
 			if !generated {
 				r.Session, r.Attempt = leases.NewID().String(), leases.NewID().String()
 			}
-			if _, err := client(t, n).Acquire(ctx, r); (err == nil) != (c.err == nil) {
+			if _, err := rawClient(t, n).Acquire(ctx, r); (err == nil) != (c.err == nil) {
 				t.Errorf("%v: got %v", c.err, err)
 			}
 			n.stop()
@@ -220,7 +220,7 @@ func TestAcquireIsWithdrawnAfterPanic(t *testing.T) {
 	b := &backend{}
 	k := logAttempts(b, func(context.Context) error { panic("ouch") })
 	n := serve(t, b)
-	_, err := client(t, n).Acquire(timeout(t, 20*time.Second), &coorddv1.AcquireRequest{Name: "a", TtlMs: 5000})
+	_, err := rawClient(t, n).Acquire(timeout(t, 20*time.Second), &coorddv1.AcquireRequest{Name: "a", TtlMs: 5000})
 	var internal *wire.InternalError
 	if !errors.As(err, &internal) || !strings.Contains(err.Error(), "ouch") {
 		t.Errorf("got %v, want an internal error containing ouch", err)
@@ -264,7 +264,7 @@ func TestWithdrawalsFollowTheLeader(t *testing.T) {
 	}
 	n := serve(t, here, func(cfg *server.Config) { cfg.Cluster = elsewhere })
 	r := &coorddv1.AcquireRequest{Name: "a", Session: leases.NewID().String(), TtlMs: 5000}
-	if _, err := client(t, n).Acquire(timeout(t, 20*time.Second), r); !errors.Is(err, leases.ErrUnknownOutcome) {
+	if _, err := rawClient(t, n).Acquire(timeout(t, 20*time.Second), r); !errors.Is(err, leases.ErrUnknownOutcome) {
 		t.Errorf("got %v, want an unknown outcome", err)
 	}
 	within(t, "the withdrawal", done)
@@ -388,7 +388,7 @@ func TestUnaryAcquiresAreLimited(t *testing.T) {
 		return nil
 	}
 	calling, disconnect := context.WithCancel(ctx)
-	c := client(t, n)
+	c := rawClient(t, n)
 	var callers sync.WaitGroup
 	for range 3 {
 		callers.Go(func() { c.Acquire(calling, &coorddv1.AcquireRequest{Name: "a", TtlMs: 5000, WaitMs: 1000}) })

@@ -26,8 +26,8 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// client is a plain gRPC client of n.
-func client(t testing.TB, n *node) coorddv1.CoorddClient {
+// rawClient is a plain gRPC client of n.
+func rawClient(t testing.TB, n *node) coorddv1.CoorddClient {
 	t.Helper()
 	return coorddv1.NewCoorddClient(clientConn(t, n.addr, nil))
 }
@@ -83,7 +83,7 @@ func TestUnaryCallsRoundTrip(t *testing.T) {
 	b.transfer = func(ctx context.Context, h leases.Ref, to leases.ID) (bool, error) {
 		return to == successor, given("transfer")(ctx, h)
 	}
-	c := client(t, serve(t, b))
+	c := rawClient(t, serve(t, b))
 
 	got, err := c.Acquire(ctx, &coorddv1.AcquireRequest{
 		Name: held.Name, Session: session.String(), Attempt: strings.ToUpper(attempt.String()), TtlMs: 15_000,
@@ -141,7 +141,7 @@ func TestUnaryCallsReturnBackendErrors(t *testing.T) {
 		open:     func(context.Context) error { return *openErr.Load() },
 		withdraw: func(context.Context, string, leases.ID) error { return *withdrawErr.Load() },
 	}
-	c := client(t, serve(t, b))
+	c := rawClient(t, serve(t, b))
 	id := leases.NewID().String()
 	calls := map[string]func() error{
 		"Acquire": func() error {
@@ -240,7 +240,7 @@ func TestUnaryCallsReturnBackendErrors(t *testing.T) {
 func TestNodeGeneratesMissingIDs(t *testing.T) {
 	ctx := timeout(t, 20*time.Second)
 	b := &backend{}
-	c := client(t, serve(t, b))
+	c := rawClient(t, serve(t, b))
 	acquire := func(session, attempt string) *coorddv1.AcquireResponse {
 		t.Helper()
 		r, err := c.Acquire(ctx, &coorddv1.AcquireRequest{Name: "a", Session: session, Attempt: attempt, TtlMs: 5000})
@@ -502,7 +502,7 @@ func TestListLimitHasADefault(t *testing.T) {
 		got = limit
 		return leases.Page{}, nil
 	}}
-	c := client(t, serve(t, b))
+	c := rawClient(t, serve(t, b))
 	for limit, want := range map[uint32]int{0: 100, 1: 1, 1000: 1000} {
 		if _, err := c.List(ctx, &coorddv1.ListRequest{Limit: limit}); err != nil || got != want {
 			t.Errorf("a limit of %d: the backend got a request for %d, want %d; %v", limit, got, want, err)

@@ -446,7 +446,7 @@ func TestServerCloseEndsWaitingCalls(t *testing.T) {
 		return errLostGrant
 	})
 	n := serve(t, b)
-	c := client(t, n)
+	c := rawClient(t, n)
 	ctx := timeout(t, 60*time.Second)
 	started, closed := make(chan struct{}, 2*each), make(chan struct{})
 	watches, idle, acquires, sessionAcquires := make(chan error, each), make(chan error, each), make(chan error, each),
@@ -527,7 +527,7 @@ func TestStalledWatchersDoNotBlockServerClose(t *testing.T) {
 			}
 		}})
 	for range 5 {
-		stream, err := client(t, n).Watch(timeout(t, 60*time.Second), &coorddv1.WatchRequest{})
+		stream, err := rawClient(t, n).Watch(timeout(t, 60*time.Second), &coorddv1.WatchRequest{})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -1,4 +1,4 @@
-"""TLS by the rules of the Go client (transport/tls.go and transport/token.go)."""
+"""TLS by the rules of the Go client (transport/keypair.go and transport/token.go)."""
 
 import base64
 import contextlib

@@ -1,5 +1,3 @@
-// Package transport connects to a coordd cluster over gRPC. A Conn finds the serving node and
-// implements leases.Backend. Most programs use package client and need only LoadTLS from here.
 package transport
 
 import (
@@ -9,11 +7,14 @@ import (
 	"github.com/coordd/coordd/internal/hostaddr"
 )
 
-// Network creates listeners and connections. Implementations must be safe for concurrent use.
+// Network creates the listeners and connections of a member or client. The default is [TCP]. Tests
+// and drills substitute a network in which they can inject faults. A Network carries plain bytes,
+// and its user adds TLS. Implementations must be safe for concurrent use.
 type Network interface {
 	// Listen listens on addr, which has the form "host:port".
 	Listen(ctx context.Context, addr string) (net.Listener, error)
-	// Dial connects to addr. It must resolve the host name on every call.
+	// Dial connects to addr. It must resolve the host name on every call, because a member may
+	// return at another IP address.
 	Dial(ctx context.Context, addr string) (net.Conn, error)
 }
 
@@ -27,5 +28,6 @@ func (tcp) Listen(ctx context.Context, addr string) (net.Listener, error) {
 }
 
 func (tcp) Dial(ctx context.Context, addr string) (net.Conn, error) {
-	return hostaddr.Dialer(&net.Dialer{})(ctx, "tcp", addr)
+	dial := hostaddr.Dialer(&net.Dialer{})
+	return dial(ctx, "tcp", addr)
 }
