@@ -12,14 +12,23 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// Keys and states have canonical encodings (see package binenc). Decoding errors match
-// vclock.ErrMalformed. Decoded values never alias the input.
+// This file encodes checkpoint keys and states, both for messages between members and for a member's
+// disk. A state is the versions of a key and its context, which is the set of IDs (dots) of all
+// writes seen. The layouts are:
+//
+//	key      lease name, name
+//	state    context, number of versions, and the versions in the order of their dots
+//	version  dot, token, writer, n, deleted flag, data, node, site, time
+//
+// The encodings are canonical: a value has exactly one (see package binenc). Decoding limits every
+// length, so that damaged input cannot exhaust memory. Its errors match vclock.ErrMalformed, and
+// decoded values never alias the input.
 
 // DecodeLimits limit a decoded state. They are higher than the limits for clients, because after a
-// partition a key holds the siblings from every side.
+// partition a key holds the concurrent versions (siblings) from every side.
 type DecodeLimits struct {
 	Value     int // bytes in one value
-	Versions  int
+	Versions  int // versions in the state
 	Intervals int // intervals in the context
 }
 
@@ -36,7 +45,8 @@ const (
 
 // AppendKey appends the canonical encoding of k.
 func AppendKey(b []byte, k checkpoints.Key) []byte {
-	return binenc.AppendBytes(binenc.AppendBytes(b, k.Lease), k.Name)
+	b = binenc.AppendBytes(b, k.Lease)
+	return binenc.AppendBytes(b, k.Name)
 }
 
 // ReadKey decodes and validates a key, and returns the remaining input.
@@ -51,16 +61,17 @@ func AppendState(b []byte, s checkpoints.State) []byte {
 	b = s.Context.AppendBinary(b)
 	b = binary.AppendUvarint(b, uint64(len(s.Versions)))
 	for _, v := range s.Versions {
-		b = appendValue(v.Dot.AppendBinary(b), v.Value)
+		b = v.Dot.AppendBinary(b)
+		b = appendValue(b, v.Value)
 	}
 	return b
 }
 
 // ReadState decodes a state and returns the remaining input. It rejects versions that are unsorted,
 // duplicated or missing from the context.
-func ReadState(b []byte, l DecodeLimits) (s checkpoints.State, rest []byte, err error) {
+func ReadState(b []byte, limits DecodeLimits) (s checkpoints.State, rest []byte, err error) {
 	r := newReader(b)
-	s = r.state(l)
+	s = r.state(limits)
 	return s, r.Rest(), r.Err()
 }
 
@@ -68,20 +79,24 @@ func appendValue(b []byte, v checkpoints.Value) []byte {
 	b = binary.AppendUvarint(b, uint64(v.Token))
 	b = append(b, v.Writer[:]...)
 	b = binary.AppendUvarint(b, v.N)
-	b = binenc.AppendBytes(binenc.AppendBool(b, v.Deleted), v.Data)
-	b = binenc.AppendBytes(binenc.AppendBytes(b, v.Node), v.Site)
+	b = binenc.AppendBool(b, v.Deleted)
+	b = binenc.AppendBytes(b, v.Data)
+	b = binenc.AppendBytes(b, v.Node)
+	b = binenc.AppendBytes(b, v.Site)
 	return binary.AppendVarint(b, v.At)
 }
 
-// reader adds this package's field types to binenc.Reader.
+// reader adds this package's field types to binenc.Reader. It keeps its first error and reads zero
+// values from then on, so callers check for an error once, at the end.
 type reader struct{ binenc.Reader }
 
 func newReader(b []byte) reader { return reader{binenc.NewReader(b, vclock.ErrMalformed)} }
 
 func (r *reader) key() checkpoints.Key {
-	k := checkpoints.Key{
-		Lease: intern(r.Bytes("lease name", leases.MaxName)), Name: r.String("key", checkpoints.MaxName),
-	}
+	var k checkpoints.Key
+	k.Lease = intern(r.Bytes("lease name", leases.MaxName))
+	k.Name = r.String("key", checkpoints.MaxName)
+
 	if err := checkpoints.ValidateKey(k); err != nil {
 		r.Failf("%w", err)
 		return checkpoints.Key{}
@@ -89,14 +104,20 @@ func (r *reader) key() checkpoints.Key {
 	return k
 }
 
-func (r *reader) value(limit int) (v checkpoints.Value) {
+// value reads a value with at most maxData bytes of data.
+func (r *reader) value(maxData int) checkpoints.Value {
+	var v checkpoints.Value
 	v.Token = tokens.Token(r.Uvarint("token", uint64(tokens.Max)))
 	copy(v.Writer[:], r.Fixed("writer", len(v.Writer)))
-	v.N, v.Deleted = r.Uvarint("n", vclock.MaxCounter), r.Bool("deleted flag")
-	v.Data = append([]byte(nil), r.Bytes("data", limit)...)
-	v.Node, v.Site = intern(r.Bytes("node", maxNodeName)), intern(r.Bytes("site", maxNodeName))
-	at := r.Uvarint("time", math.MaxUint64)
-	v.At = int64(at>>1) ^ -int64(at&1) // zigzag encoding, as in binary.Varint
+	v.N = r.Uvarint("n", vclock.MaxCounter)
+	v.Deleted = r.Bool("deleted flag")
+	v.Data = append([]byte(nil), r.Bytes("data", maxData)...)
+	v.Node = intern(r.Bytes("node", maxNodeName))
+	v.Site = intern(r.Bytes("site", maxNodeName))
+
+	zigzag := r.Uvarint("time", math.MaxUint64)
+	v.At = int64(zigzag>>1) ^ -int64(zigzag&1) // the sign is in the lowest bit, as in binary.Varint
+
 	switch {
 	case v.Token == 0 || v.Writer == checkpoints.Writer{} || v.N == 0:
 		r.Failf("value has a zero token, writer or n")
@@ -106,23 +127,29 @@ func (r *reader) value(limit int) (v checkpoints.Value) {
 	return v
 }
 
-func (r *reader) state(l DecodeLimits) (s checkpoints.State) {
+func (r *reader) state(limits DecodeLimits) checkpoints.State {
+	var s checkpoints.State
 	s.Context = binenc.Read(&r.Reader, func(b []byte) (vclock.Context, []byte, error) {
-		return vclock.ReadContext(b, l.Intervals)
+		return vclock.ReadContext(b, limits.Intervals)
 	})
 
-	n := int(r.Uvarint("version count", uint64(l.Versions)))
-	if n > 0 {
-		s.Versions = make([]checkpoints.Version, 0, min(n, r.Len()/minVersionSize+1))
+	// The count may be false, so allocate no more than the remaining input could fill.
+	count := int(r.Uvarint("version count", uint64(limits.Versions)))
+	if count > 0 {
+		s.Versions = make([]checkpoints.Version, 0, min(count, r.Len()/minVersionSize+1))
 	}
 
-	for i := 0; i < n && r.Err() == nil; i++ {
-		v := checkpoints.Version{Dot: binenc.Read(&r.Reader, vclock.ReadDot), Value: r.value(l.Value)}
-		if i > 0 && s.Versions[i-1].Dot.Compare(v.Dot) >= 0 || !s.Context.Has(v.Dot) {
-			r.Failf("version %v is out of order or not in the context", v.Dot)
+	for i := 0; i < count && r.Err() == nil; i++ {
+		dot := binenc.Read(&r.Reader, vclock.ReadDot)
+		value := r.value(limits.Value)
+
+		ascending := i == 0 || s.Versions[i-1].Dot.Compare(dot) < 0
+		if !ascending || !s.Context.Has(dot) {
+			r.Failf("version %v is out of order or not in the context", dot)
 		}
-		s.Versions = append(s.Versions, v)
+		s.Versions = append(s.Versions, checkpoints.Version{Dot: dot, Value: value})
 	}
+
 	if r.Err() != nil {
 		return checkpoints.State{}
 	}

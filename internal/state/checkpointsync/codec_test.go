@@ -65,7 +65,7 @@ func drawState(t *rapid.T) checkpoints.State {
 func TestMessageEncodingIsFixed(t *testing.T) {
 	key := checkpoints.Key{Lease: "job", Name: "state"}
 	members := []memberInfo{{ID: "a.1", New: true}, {ID: "b.2", Durable: true}}
-	state := keyState{Key: key, Extent: whole, Stable: true, State: twoVersions()}
+	state := keyState{Key: key, Extent: extentWhole, Stable: true, State: twoVersions()}
 	golden.Encodings(t, "messages-level1",
 		[]byte{byte(kindPush), byte(kindAck), byte(kindGive), byte(kindReturn), byte(kindEnd), byte(kindDone)},
 		begin{Gen: hash{1}, Members: members, Sums: [numBuckets]hash{{2}}}.encode(),

@@ -1,7 +1,6 @@
 package checkpointsync
 
 import (
-	"crypto/sha256"
 	"math"
 	"slices"
 
@@ -12,9 +11,14 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// Compaction removes garbage: keys that hold only tombstones, and the context entries of retired
+// A member remembers which writes it has seen, so that a peer's outdated copy cannot bring a replaced
+// value back. A delete leaves a tombstone, and a key's context lists the ID (dot) of every write,
+// grouped by the process (actor) that accepted it. That memory would grow forever.
+//
+// Compaction removes the garbage: keys that hold only tombstones, and the context entries of retired
 // actors that have no version in the key. Once every member has seen such a dot, no copy of its
-// version can reappear. There are two phases (Sarin and Lynch, "Discarding Obsolete Information in
+// version can reappear. Members learn that from exchanges, in which two of them compare all their
+// keys (see exchange.go). There are two phases (Sarin and Lynch, "Discarding Obsolete Information in
 // a Replicated Database System", 1987):
 //
 // First, garbage becomes stable once this member has completed an exchange with every peer since
@@ -24,16 +28,20 @@ import (
 // copy. This proves that all members held it at the same time, so none has sent out an older copy
 // since. It also ensures termination: a peer with an unstable copy would send it back.
 
+// isDeleted reports whether s has no version other than tombstones.
 func isDeleted(s checkpoints.State) bool {
-	return !slices.ContainsFunc(s.Versions, func(v checkpoints.Version) bool { return !v.Value.Deleted })
+	isLive := func(v checkpoints.Version) bool { return !v.Value.Deleted }
+	return !slices.ContainsFunc(s.Versions, isLive)
 }
 
-// generation is a set of members and their current actors. Compaction starts over when it changes.
+// generation is a set of members and their current actors. Compaction starts over when it changes,
+// because a member that has joined or restarted may lack the garbage.
 type generation struct {
-	id     hash // hash of the set; zero until all actors are known
+	id     hash // hash of the set; zero unless known
 	actors map[vclock.Actor]bool
 }
 
+// known reports whether this node is a member, and has learned the actor of every peer.
 func (g generation) known() bool { return g.id != hash{} }
 
 // retired reports whether a is known not to be the current actor of any member.
@@ -42,32 +50,33 @@ func (g generation) retired(a vclock.Actor) bool { return g.known() && !g.actors
 // updateGeneration starts a new generation if the members or their actors have changed.
 func (r *Replica) updateGeneration() {
 	next := generation{actors: map[vclock.Actor]bool{r.cfg.Actor: true}}
-	var b []byte
 	known := r.member
+
+	// The IDs are sorted, so members that agree on the set compute the same hash.
+	var encoded []byte
 	for _, id := range r.ids {
 		actor := r.cfg.Actor
 		if p := r.peers[id]; p != nil {
 			actor = p.actor
 		}
-		known = known && !actor.IsZero()
+		if actor.IsZero() {
+			known = false // the peer has never connected
+		}
+
 		next.actors[actor] = true
-		b = append(binenc.AppendBytes(b, id), actor[:]...)
+		encoded = binenc.AppendBytes(encoded, id)
+		encoded = append(encoded, actor[:]...)
 	}
-	if sum := sha256.Sum256(b); known {
-		next.id = hash(sum[:])
+	if known {
+		next.id = hashOf(encoded)
 	}
-	if r.tracker.setGeneration(next) {
+
+	changed := r.tracker.setGeneration(next)
+	if changed {
 		for _, p := range r.peers {
-			p.exchanged = 0
-			p.clean = [numBuckets]uint64{}
+			p.resetProgress()
 		}
 	}
-}
-
-// changed is the store's change callback.
-func (r *Replica) changed(k checkpoints.Key) {
-	r.tracker.changed(k)
-	r.cfg.Changed(k)
 }
 
 // compact advances both phases as far as possible.
@@ -76,25 +85,30 @@ func (r *Replica) compact() {
 		return
 	}
 
-	low := uint64(math.MaxUint64)
+	// Every peer has the local changes up to this value of keyTracker.seq.
+	atAllPeers := uint64(math.MaxUint64)
 	for _, p := range r.peers {
-		low = min(low, p.exchanged)
+		atAllPeers = min(atAllPeers, p.exchanged)
 	}
 
 	for k, e := range r.tracker.compactable {
-		if e.stableAt == 0 && e.since <= low {
+		if !e.hasStableGarbage() && e.since <= atAllPeers {
 			r.tracker.stabilize(k, e)
 		}
-		if e.stableAt > 0 && r.stableAtPeers(e) && r.tokensIssued(k, e) {
-			r.drop(k, e, e.garbage)
+		if e.hasStableGarbage() && r.stableAtPeers(e) && r.tokensIssued(k, e) {
+			r.dropGarbage(k, e, e.garbage)
 		}
 	}
 }
 
 // stableAtPeers reports whether every peer has reported no unstable copy since e became stable.
 func (r *Replica) stableAtPeers(e *entry) bool {
+	if !r.cfg.rules.On(rules.CompactTwoPhases) {
+		return true
+	}
+
 	for _, p := range r.peers {
-		if r.cfg.rules.On(rules.CompactTwoPhases) && p.clean[e.bucket] < e.stableAt {
+		if p.clean[e.bucket] < e.stableAt {
 			return false
 		}
 	}
@@ -107,7 +121,8 @@ func (r *Replica) tokensIssued(k checkpoints.Key, e *entry) bool {
 	if !e.deleted {
 		return true
 	}
-	var greatest tokens.Token
+
+	var greatest tokens.Token // stays 0 if the key has a context but no tombstone
 	for _, v := range r.store.State(k).Versions {
 		greatest = max(greatest, v.Value.Token)
 	}
@@ -117,46 +132,83 @@ func (r *Replica) tokensIssued(k checkpoints.Key, e *entry) bool {
 // maxDropped limits Replica.dropped. Forgetting an actor is safe: a new process knows none of them.
 const maxDropped = 256
 
-// drop removes part of a key's stable garbage, which does not change its hash.
-func (r *Replica) drop(k checkpoints.Key, e *entry, removed vclock.Context) {
-	s := r.store.State(k)
-	left := checkpoints.State{Context: s.Context.Minus(removed)}
-	for _, v := range s.Versions {
+// dropGarbage removes some or all of a key's stable garbage, which does not change its hash.
+func (r *Replica) dropGarbage(k checkpoints.Key, e *entry, removed vclock.Context) {
+	state := r.store.State(k)
+	kept := checkpoints.State{Context: state.Context.Minus(removed)}
+	for _, v := range state.Versions {
 		if !removed.Has(v.Dot) {
-			left.Versions = append(left.Versions, v)
+			kept.Versions = append(kept.Versions, v)
 		}
 	}
+
+	// Clients may still present the removed dots. Remember their actors, so that a read does not take
+	// those dots for writes that this member has missed.
 	if len(r.dropped) >= maxDropped {
 		clear(r.dropped)
 	}
-
-	for i := range removed.All() {
-		if r.tracker.gen.retired(i.Actor) {
-			r.dropped[i.Actor] = true
+	for interval := range removed.All() {
+		if r.tracker.gen.retired(interval.Actor) {
+			r.dropped[interval.Actor] = true
 		}
 	}
 
-	r.store.Replace(k, left)
+	r.store.Replace(k, kept)
 	r.cfg.Dropped(k)
-	if left.IsZero() {
+	if kept.IsZero() {
 		r.tracker.remove(k, e)
 	} else {
 		r.tracker.removeGarbage(k, e, removed)
 	}
 }
 
-// merge applies a state received from a peer.
-func (r *Replica) merge(from *peer, c keyState) {
-	e := r.tracker.entry(c.Key)
-	stable := !r.cfg.rules.On(rules.CompactTombstones) || c.Stable
-	if e == nil && isDeleted(c.State) && stable {
-		return // already compacted here
+// merge applies a state received from a peer. Either member may have compacted the key first.
+func (r *Replica) merge(from *peer, ks keyState) {
+	e := r.tracker.entry(ks.Key)
+
+	// This member had any tombstone that is stable at the peer. If it lacks the key, it has compacted
+	// it already, and must not take it back.
+	stableAtPeer := !r.cfg.rules.On(rules.CompactTombstones) || ks.Stable
+	if e == nil && isDeleted(ks.State) && stableAtPeer {
+		return
 	}
-	if e != nil && e.stableAt > 0 && r.tracker.gen.actors[from.actor] && c.Extent == whole {
-		// The peer had all stable garbage. If some is missing, the peer has finished phase two.
-		if removed := e.garbage.Minus(c.State.Context); !removed.IsEmpty() {
-			r.drop(c.Key, e, removed)
+
+	// Likewise, the peer's current process had all garbage that is stable here. If its whole state
+	// lacks some, the peer has finished the second phase, and this member can follow.
+	peerHadGarbage := e != nil && e.hasStableGarbage() && r.tracker.gen.actors[from.actor]
+	if peerHadGarbage && ks.Extent == extentWhole {
+		removed := e.garbage.Minus(ks.State.Context)
+		if !removed.IsEmpty() {
+			r.dropGarbage(ks.Key, e, removed)
 		}
 	}
-	r.store.Join(c.Key, c.State)
+
+	r.store.Join(ks.Key, ks.State)
+}
+
+// Waiting returns the names of the members that compaction is waiting for. A member that is down
+// blocks compaction until it returns or is removed.
+func (r *Replica) Waiting() []string {
+	var names []string
+	for _, p := range r.sortedPeers {
+		for _, e := range r.tracker.compactable {
+			if p.blocksCompaction(e) {
+				names = append(names, p.Name)
+				break
+			}
+		}
+	}
+	return names
+}
+
+// blocksCompaction reports whether the current phase of e's garbage is waiting for p.
+func (p *peer) blocksCompaction(e *entry) bool {
+	switch {
+	case p.actor.IsZero(): // the generation is unknown until p connects
+		return true
+	case e.hasStableGarbage():
+		return p.clean[e.bucket] < e.stableAt
+	default:
+		return p.exchanged < e.since
+	}
 }

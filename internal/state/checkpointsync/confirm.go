@@ -12,13 +12,21 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
-// pendingWrite is a write awaiting confirmation.
+// This file handles a client's write at one member: it stores the write, pushes it to the peers, and
+// waits until it is confirmed, which means that as many members have it as the client asked for (see
+// peers.Confirmation).
+//
+// Each write is identified by a dot: the process (actor) that accepted it, and a counter. A put
+// carries a context, the set of dots that its writer has seen, and replaces the versions with those
+// dots. The receipt gives the writer the context for its next put.
+
+// pendingWrite is a write that is stored locally and awaits confirmation.
 type pendingWrite struct {
 	key     checkpoints.Key
-	seq     uint64 // keyTracker.seq of this write or a later change to the key
-	receipt peers.Receipt
+	seq     uint64 // keyTracker.seq of this write or a later change to the key; 0 if the key is absent
 	want    peers.Confirmation
 	acked   map[string]bool // IDs of peers that have stored it
+	receipt peers.Receipt   // updateReceipt derives Confirmed and Missing from acked
 	done    func(peers.Receipt, error)
 
 	oneSiteAt clock.Instant // when peers.Auto stops waiting for the other site
@@ -27,7 +35,7 @@ type pendingWrite struct {
 // otherSiteTimeout is how long peers.Auto waits for a site that is connected but does not respond.
 const otherSiteTimeout = time.Second
 
-// Put stores a write whose token the caller has verified. at is in Unix milliseconds. If the
+// Put stores a write whose token the caller has verified. quota and at are as for Store.Put. If the
 // context contains unknown dots, Put first queries the connected peers. Dots that remain unknown
 // are not replaced; the writer sends them again with its next Put.
 //
@@ -40,52 +48,31 @@ const otherSiteTimeout = time.Second
 func (r *Replica) Put(
 	p checkpoints.Put, quota *quotas.Quota, at int64, want peers.Confirmation, done func(peers.Receipt, error),
 ) (cancel func()) {
-	unknown := r.unknownDots(p).Only(func(a vclock.Actor) bool { return !r.tracker.gen.retired(a) })
+	// The dots of retired actors may have been compacted everywhere, so they are not worth a query.
+	notRetired := func(a vclock.Actor) bool { return !r.tracker.gen.retired(a) }
+	unknown := r.unknownDots(p).Only(notRetired)
 	if !r.member || unknown.IsEmpty() {
 		return r.put(p, quota, at, want, done)
 	}
 
-	stopped, stop := false, func() {}
-	cancelRead := r.Read(p.Key, unknown, false, func(f checkpoints.ReadResult) {
-		if stopped {
-			done(peers.Receipt{}, &peers.BehindError{Missing: f.Missing})
+	// Fetch the unknown versions with a plain read, then store the write. Canceling the read runs its
+	// callback too, which must then not store anything.
+	const complete = false
+	canceled := false
+	cancelPut := func() {}
+	cancelRead := r.Read(p.Key, unknown, complete, func(result checkpoints.ReadResult) {
+		if canceled {
+			done(peers.Receipt{}, &peers.BehindError{Missing: result.Missing})
 			return
 		}
-		stop = r.put(p, quota, at, want, done)
+		cancelPut = r.put(p, quota, at, want, done)
 	})
+
 	return func() {
-		stopped = true
+		canceled = true
 		cancelRead()
-		stop()
+		cancelPut()
 	}
-}
-
-// unknownDots returns the dots in p's context that this member has not seen. They cannot be
-// trusted: forged dots could replace future writes or versions that the writer never read. They may
-// also belong to retired actors and have been compacted. The store checks local dots.
-func (r *Replica) unknownDots(p checkpoints.Put) vclock.Context {
-	if !r.cfg.rules.On(rules.PutKnownDots) {
-		return vclock.Context{}
-	}
-	others := p.Context.Only(func(a vclock.Actor) bool { return a != r.cfg.Actor })
-	return others.Minus(r.store.State(p.Key).Context)
-}
-
-// writerDots returns the dots of p's writer, if that writer has the winning version. The context
-// omits writes whose responses were lost. They are not listed as conflicts, so they would otherwise
-// accumulate up to the sibling limit.
-func (r *Replica) writerDots(p checkpoints.Put) vclock.Context {
-	versions := r.store.State(p.Key).Versions
-	if len(versions) == 0 || slices.MaxFunc(versions, checkpoints.Compare).Value.Writer != p.Writer {
-		return vclock.Context{}
-	}
-	var dots []vclock.Dot
-	for _, v := range versions {
-		if v.Value.Writer == p.Writer {
-			dots = append(dots, v.Dot)
-		}
-	}
-	return vclock.Dots(dots...)
 }
 
 // put stores p, replacing only the versions in its context that are known locally.
@@ -97,29 +84,72 @@ func (r *Replica) put(
 		return func() {}
 	}
 
-	known := p
-	known.Context = p.Context.Minus(r.unknownDots(p)).Union(r.writerDots(p))
-	v, err := r.store.Put(known, quota, r.cfg.Self.Name, r.cfg.Self.Site, at)
+	trusted := p
+	trusted.Context = p.Context.Minus(r.unknownDots(p)).Union(r.writerDots(p))
+	v, err := r.store.Put(trusted, quota, r.cfg.Self.Name, r.cfg.Self.Site, at)
 	if err != nil {
 		done(peers.Receipt{}, err)
 		return func() {}
 	}
-	return r.replicate(p.Key, peers.Receipt{Dot: v.Dot, Context: r.nextContext(p, v.Dot)}, want, done)
+
+	receipt := peers.Receipt{Dot: v.Dot, Context: r.nextContext(p, v.Dot)}
+	return r.replicate(p.Key, receipt, want, done)
 }
 
-// nextContext returns the context for the writer's next Put. It includes every local dot except
-// those of unread versions. Listing dots individually could add an interval with each Put.
-func (r *Replica) nextContext(p checkpoints.Put, dot vclock.Dot) vclock.Context {
-	next := p.Next(dot)
-	if next.Len() > smallContext && r.synced {
-		// A writer that never reads again gains an actor with each member that it outlives. These dots were
-		// compacted or lost. If one arrives after all, its version is kept as a conflict.
-		next = next.Minus(r.unknownDots(p).Only(r.tracker.gen.retired))
-	}
-	if dot.Actor != r.cfg.Actor {
-		return next
+// unknownDots returns the dots in p's context that this member has not seen. They cannot be
+// trusted: forged dots could replace future writes or versions that the writer never read. They may
+// also belong to retired actors and have been compacted. This process's own dots are left out,
+// because the store checks them.
+func (r *Replica) unknownDots(p checkpoints.Put) vclock.Context {
+	if !r.cfg.rules.On(rules.PutKnownDots) {
+		return vclock.Context{}
 	}
 
+	others := p.Context.Only(func(a vclock.Actor) bool { return a != r.cfg.Actor })
+	return others.Minus(r.store.State(p.Key).Context)
+}
+
+// writerDots returns the dots of p's writer, if that writer has the winning version. p should replace
+// them, but its context omits the writes whose responses were lost. Reads do not list those as
+// conflicts, so they would otherwise accumulate up to the sibling limit.
+func (r *Replica) writerDots(p checkpoints.Put) vclock.Context {
+	versions := r.store.State(p.Key).Versions
+	if len(versions) == 0 {
+		return vclock.Context{}
+	}
+
+	winner := slices.MaxFunc(versions, checkpoints.Compare)
+	if winner.Value.Writer != p.Writer {
+		return vclock.Context{}
+	}
+
+	var dots []vclock.Dot
+	for _, v := range versions {
+		if v.Value.Writer == p.Writer {
+			dots = append(dots, v.Dot)
+		}
+	}
+	return vclock.Dots(dots...)
+}
+
+// nextContext returns the context for the writer's next Put, given the dot of p. That is p's context
+// plus the dot, adjusted so that it stays small.
+func (r *Replica) nextContext(p checkpoints.Put, dot vclock.Dot) vclock.Context {
+	next := p.Next(dot)
+
+	// A writer that never reads again gains an actor with each member that it outlives. If a synced
+	// member does not know a retired actor's dots, they were compacted or lost, so the writer can forget
+	// them. If one arrives after all, its version is kept as a conflict.
+	if next.Len() > smallContext && r.synced {
+		next = next.Minus(r.unknownDots(p).Only(r.tracker.gen.retired))
+	}
+
+	if dot.Actor != r.cfg.Actor {
+		return next // p is a retry of a write that another process accepted
+	}
+
+	// All keys share this process's counter, so each Put could add an interval. Fill the gaps with
+	// every earlier local dot, except those of versions that the writer has not read.
 	own := vclock.UpTo(dot.Actor, dot.Counter)
 	for _, v := range r.store.State(p.Key).Versions {
 		if !next.Has(v.Dot) {
@@ -141,145 +171,153 @@ func (r *Replica) Drop(
 		done(peers.Receipt{}, err)
 		return func() {}
 	}
-	return r.replicate(k, peers.Receipt{Context: checkpoints.NewView(k, r.store.State(k)).Context}, want, done)
+
+	view := checkpoints.NewView(k, r.store.State(k))
+	return r.replicate(k, peers.Receipt{Context: view.Context}, want, done)
 }
 
 // replicate pushes a key to the peers and calls done when it is confirmed.
 func (r *Replica) replicate(
 	k checkpoints.Key, receipt peers.Receipt, want peers.Confirmation, done func(peers.Receipt, error),
 ) (cancel func()) {
-	c := &pendingWrite{
-		key: k, receipt: receipt, want: want, acked: map[string]bool{}, done: done,
+	w := &pendingWrite{
+		key:       k,
+		want:      want,
+		acked:     map[string]bool{},
+		receipt:   receipt,
+		done:      done,
 		oneSiteAt: r.now.Add(otherSiteTimeout),
 	}
 	if e := r.tracker.entry(k); e != nil {
-		c.seq = e.changed
+		w.seq = e.changed
 	}
 
+	// A retry changes nothing, so an earlier exchange may have given a peer the write already.
 	for _, p := range r.sortedPeers {
-		if p.exchanged >= c.seq && p.exchanged > 0 {
-			c.acked[p.ID] = true // a retry of a write that the peer already has
+		if p.exchanged > 0 && p.exchanged >= w.seq {
+			w.acked[p.ID] = true
 		}
 	}
 
 	r.push(k)
-	r.writes = append(r.writes, c)
-	r.confirm(c)
-	return func() { r.cancelWrite(c) }
+	r.writes = append(r.writes, w)
+	r.confirm(w)
+	return func() { r.cancelWrite(w) }
 }
 
 // markAcked records that p has stored the pending writes that match.
 func (r *Replica) markAcked(p *peer, match func(*pendingWrite) bool) {
-	for _, c := range slices.Clone(r.writes) {
-		if match(c) && !c.acked[p.ID] {
-			c.acked[p.ID] = true
-			r.confirm(c)
+	for _, w := range slices.Clone(r.writes) {
+		if match(w) && !w.acked[p.ID] {
+			w.acked[p.ID] = true
+			r.confirm(w)
 		}
 	}
 }
 
-// confirm completes c if it has reached the requested confirmation.
-func (r *Replica) confirm(c *pendingWrite) {
-	r.updateReceipt(c)
-	if c.want == peers.Local || c.receipt.Confirmed == peers.All ||
-		c.want != peers.All && c.receipt.Confirmed != peers.Local {
-		r.finishWrite(c, nil)
+// confirm completes w if it has reached the requested confirmation.
+func (r *Replica) confirm(w *pendingWrite) {
+	r.updateReceipt(w)
+	if w.satisfied() {
+		r.finishWrite(w, nil)
 	}
 }
 
-func (r *Replica) updateReceipt(c *pendingWrite) {
-	c.receipt.Confirmed = peers.Local
-	c.receipt.Missing = nil
+// satisfied reports whether the level in the receipt is enough for the client.
+func (w *pendingWrite) satisfied() bool {
+	switch w.want {
+	case peers.Local:
+		return true
+	case peers.All:
+		return w.receipt.Confirmed == peers.All
+	default: // only a write that wants peers.Auto can reach peers.OneSite
+		return w.receipt.Confirmed != peers.Local
+	}
+}
+
+// updateReceipt records in w's receipt which peers lack the write, and which level it has reached.
+func (r *Replica) updateReceipt(w *pendingWrite) {
+	w.receipt.Missing = nil
 	for _, p := range r.sortedPeers {
-		if !c.acked[p.ID] {
-			c.receipt.Missing = append(c.receipt.Missing, p.Name)
+		if !w.acked[p.ID] {
+			w.receipt.Missing = append(w.receipt.Missing, p.Name)
 		}
 	}
 
 	switch {
-	case !r.member: // during an ID change, an empty peer list does not mean a single member
-	case len(c.receipt.Missing) == 0:
-		c.receipt.Confirmed = peers.All
-	case r.atTwoSites(c):
-		c.receipt.Confirmed = peers.TwoSites
-	case r.atOneSite(c):
-		c.receipt.Confirmed = peers.OneSite
+	case !r.member: // it has no peers, but that does not make it the only member
+		w.receipt.Confirmed = peers.Local
+	case len(w.receipt.Missing) == 0:
+		w.receipt.Confirmed = peers.All
+	case r.atTwoSites(w):
+		w.receipt.Confirmed = peers.TwoSites
+	case r.atOneSite(w):
+		w.receipt.Confirmed = peers.OneSite
+	default:
+		w.receipt.Confirmed = peers.Local
 	}
 }
 
-// atTwoSites reports whether two sites have c, or two members in a single-site cluster.
-func (r *Replica) atTwoSites(c *pendingWrite) bool {
-	have := 0
+// atTwoSites reports whether two sites have w, or two members in a single-site cluster. New members
+// do not count, because a reader may not know of them (see member.go).
+func (r *Replica) atTwoSites(w *pendingWrite) bool {
+	copies := 0
 	sites := map[string]bool{}
 	count := func(m peers.Member) {
-		if !r.isNew(m) {
-			have++
+		if !r.isNew(m.ID) {
+			copies++
 			sites[m.Site] = true
 		}
 	}
 
 	count(r.cfg.Self)
 	for _, p := range r.sortedPeers {
-		if c.acked[p.ID] && p.members != nil {
+		// Before the first exchange with a peer, this member may not have learned that it is new.
+		if w.acked[p.ID] && p.hasExchanged() {
 			count(p.Member)
 		}
 	}
+
 	if len(r.sites()) == 1 {
-		return have >= 2
+		return copies >= 2
 	}
 	return len(sites) >= 2
 }
 
-func (r *Replica) cancelWrite(c *pendingWrite) {
-	r.updateReceipt(c)
-	r.finishWrite(c, &peers.UnconfirmedError{Receipt: c.receipt})
-}
-
-func (r *Replica) finishWrite(c *pendingWrite, err error) {
-	if i := slices.Index(r.writes, c); i >= 0 {
-		r.writes = slices.Delete(r.writes, i, i+1)
-		c.done(c.receipt, err)
+// atOneSite reports whether w may be confirmed by this site alone, and has waited for the other.
+func (r *Replica) atOneSite(w *pendingWrite) bool {
+	otherSiteConnected := slices.ContainsFunc(r.remotePeers(), func(p *peer) bool { return p.connected })
+	if otherSiteConnected && r.now.Before(w.oneSiteAt) {
+		return false
 	}
+	return r.siteSuffices(w.want, func(p *peer) bool { return w.acked[p.ID] })
 }
 
-// drainState tracks a call to Drain.
-type drainState struct {
-	seq      uint64
-	sites    map[string]bool // sites that have caught up to seq
-	peers    map[string]bool // likewise, by ID
-	required func(id string) bool
-	done     func()
-}
-
-// Drain prepares for shutdown. It calls done once all current state is at a peer at every site, and
-// at every peer for which required returns true. It asks required again on each Tick. It does not
-// wait for later writes.
-func (r *Replica) Drain(required func(id string) bool, done func()) {
-	r.drain = &drainState{
-		seq: r.tracker.seq, sites: map[string]bool{}, peers: map[string]bool{}, required: required, done: done,
+// siteSuffices reports whether this site has enough copies of a write to confirm it alone. That needs
+// a cluster of exactly two sites, because with more the loss of one does not prevent TwoSites. Two
+// members of the site must have the write, or its only member.
+func (r *Replica) siteSuffices(want peers.Confirmation, hasWrite func(*peer) bool) bool {
+	if want != peers.Auto || len(r.sites()) != 2 {
+		return false
 	}
-	r.checkDrained()
+
+	localPeers := r.sites()[r.cfg.Self.Site]
+	return len(localPeers) == 0 || slices.ContainsFunc(localPeers, hasWrite)
 }
 
-// recordDrain counts a completed exchange toward a drain in progress.
-func (r *Replica) recordDrain(p *peer, began uint64) {
-	if r.drain != nil && began >= r.drain.seq {
-		r.drain.sites[p.Site] = true
-		r.drain.peers[p.ID] = true
-	}
+// cancelWrite stops waiting for w. The write stays in the store, and continues to replicate.
+func (r *Replica) cancelWrite(w *pendingWrite) {
+	r.updateReceipt(w)
+	r.finishWrite(w, &peers.UnconfirmedError{Receipt: w.receipt})
 }
 
-func (r *Replica) checkDrained() {
-	if r.drain == nil {
+// finishWrite reports the result of w, unless it has finished already.
+func (r *Replica) finishWrite(w *pendingWrite, err error) {
+	i := slices.Index(r.writes, w)
+	if i < 0 {
 		return
 	}
-	for _, p := range r.sortedPeers {
-		awaited := !r.drain.peers[p.ID] && r.drain.required(p.ID)
-		if awaited || !r.drain.sites[p.Site] {
-			return
-		}
-	}
-	done := r.drain.done
-	r.drain = nil
-	done()
+
+	r.writes = slices.Delete(r.writes, i, i+1)
+	w.done(w.receipt, err)
 }

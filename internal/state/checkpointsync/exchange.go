@@ -11,11 +11,13 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// An exchange is one round of anti-entropy. When it ends, each member has at least what the other
-// had when it started. The initiator is on the left:
+// A member misses writes while it is down or disconnected. An exchange repairs that: it is one round
+// of anti-entropy between two members. When it ends, each has at least what the other had when it
+// started. To keep it cheap, the keys are divided into buckets, and the members compare one hash per
+// bucket (its sum) before they compare any keys. The initiator is on the left:
 //
 //	begin   ->          bucket sums
-//	        <-  reply   buckets that differ; if none do, the initiator is finished
+//	        <-  reply   buckets that differ; if none do, only end follows
 //	keys    ->          one page of the initiator's keys in those buckets
 //	        <-  return  states that are missing or different at the initiator
 //	        <-  want    keys that are missing or different at the responder
@@ -23,79 +25,90 @@ import (
 //	end     ->          the initiator has merged everything
 //	        <-  done    the responder has merged everything
 //
-// A pair of members can run one exchange in each direction at the same time.
+// A pair of members can run one exchange in each direction at the same time. On each side, the
+// handle methods receive a message and advance the stage. nextOut and nextIn build the message that
+// the stage calls for, once the stream has room.
+//
+// An exchange also gathers evidence for compaction, which removes garbage such as deleted keys (see
+// compact.go). Garbage is stable at a member once that member knows that all peers have it. A bucket
+// is unclean if it has stable garbage that may not be stable at the peer yet. The evidence holds only
+// within one generation, that is, while the members and their processes stay the same.
 
 // outgoing is the initiator's side of an exchange.
 type outgoing struct {
 	stage outStage
-	began uint64 // keyTracker.seq at the start
-	gen   hash   // local generation at the start
+	began uint64 // keyTracker.seq when begin was sent
+	gen   hash   // local generation when begin was sent
 
-	theirs  reply
-	iter    keyIterator
-	batch   []checkpoints.Key // keys in the latest page
-	last    bool              // that page was the final one
-	send    sendQueue         // keys that the peer requested
-	unclean uint64
+	// These fields are set from the reply onward.
+	reply    reply
+	iter     keyIterator       // the local keys that no page has listed yet
+	page     []checkpoints.Key // keys in the latest page
+	lastPage bool              // that page was the final one
+	send     sendQueue         // keys of that page that the peer wants
+	unclean  bucketSet
 }
 
+// outStage is what the initiator does next.
 type outStage byte
 
 const (
-	outBegin outStage = iota
-	outWait           // waiting for reply
-	outList
-	outWant // waiting for want
-	outGive
-	outEnd
-	outDone // waiting for done
+	outSendBegin outStage = iota
+	outAwaitReply
+	outSendKeys
+	outAwaitWant // any return messages arrive first
+	outSendGive
+	outSendEnd
+	outAwaitDone
 )
 
 // incoming is the responder's side of an exchange.
 type incoming struct {
 	stage   inStage
-	began   uint64
-	gen     hash
-	reply   reply
+	began   uint64       // keyTracker.seq when begin arrived
+	gen     hash         // local generation when begin arrived
 	members []memberInfo // the peer's member list
+	reply   reply
 
-	iter    keyIterator
-	last    bool
-	send    sendQueue
-	wanted  []bool
-	unclean uint64
+	iter     keyIterator // the local keys that follow the pages received so far
+	lastPage bool        // the final page has arrived
+	send     sendQueue   // keys to return for the latest page
+	wanted   []bool      // for each key in that page, whether to request it
+	unclean  bucketSet
 }
 
+// inStage is what the responder does next.
 type inStage byte
 
 const (
-	inReply inStage = iota
-	inWait          // waiting for keys, give or end
-	inReturn
-	inDone
+	inSendReply  inStage = iota
+	inAwait              // keys, give or end
+	inSendReturn         // and then want
+	inSendDone
 )
 
-// keyIterator visits the local keys in a set of buckets, ordered by bucket and key.
+// keyIterator visits the local keys in a set of buckets, ordered by bucket and key. It copies the
+// keys of a bucket when it gets there, so it can return a key that has been compacted since.
 type keyIterator struct {
-	remaining uint64 // bitmap of unvisited buckets
-	bucket    int
+	remaining bucketSet         // unvisited buckets
 	keys      []checkpoints.Key // unvisited keys in the current bucket
 }
 
+// peek returns the current key, or false if none is left.
 func (it *keyIterator) peek(r *Replica) (checkpoints.Key, bool) {
 	for len(it.keys) == 0 {
-		if it.remaining == 0 {
+		if it.remaining.isEmpty() {
 			return checkpoints.Key{}, false
 		}
-		for it.bucket = 0; it.remaining>>it.bucket&1 == 0; it.bucket++ {
-		}
-		it.remaining &^= 1 << it.bucket
-		it.keys = slices.AppendSeq(it.keys[:0], maps.Keys(r.tracker.buckets[it.bucket]))
+
+		bucket := it.remaining.removeFirst()
+		it.keys = slices.AppendSeq(it.keys[:0], maps.Keys(r.tracker.buckets[bucket]))
 		slices.SortFunc(it.keys, checkpoints.Key.Compare)
 	}
 	return it.keys[0], true
 }
 
+// step moves past the key that peek returned.
 func (it *keyIterator) step() { it.keys = it.keys[1:] }
 
 // compareListed orders keys as keyIterator does.
@@ -105,123 +118,148 @@ func compareListed(a, b checkpoints.Key) int {
 
 // nextOut returns the initiator's next message, or nil.
 func (r *Replica) nextOut(p *peer) []byte {
-	x := p.out
-	if x == nil {
+	out := p.out
+	if out == nil {
 		return nil
 	}
 
-	switch x.stage {
-	case outBegin:
-		x.stage = outWait
-		x.began = r.tracker.seq
-		x.gen = r.tracker.gen.id
-		return begin{Gen: x.gen, Members: r.memberList(), Sums: r.tracker.sums}.encode()
-	case outList:
-		x.stage = outWant
-		return r.nextKeyPage(x).encode()
-	case outGive:
-		if b := r.batch(kindGive, &x.send); b != nil {
+	switch out.stage {
+	case outSendBegin:
+		out.stage = outAwaitReply
+		out.began = r.tracker.seq
+		out.gen = r.tracker.gen.id
+		return begin{Gen: out.gen, Members: r.memberList(), Sums: r.tracker.sums}.encode()
+
+	case outSendKeys:
+		out.stage = outAwaitWant
+		return r.nextKeyPage(out).encode()
+
+	case outSendGive:
+		if b := r.nextBatch(kindGive, &out.send); b != nil {
 			return b
 		}
-		x.stage = outList
-		if x.last {
-			x.stage = outEnd
+		if out.lastPage {
+			out.stage = outSendEnd
+		} else {
+			out.stage = outSendKeys
 		}
 		return r.nextOut(p)
-	case outEnd:
-		x.stage = outDone
-		if x.theirs.Differ == 0 {
-			p.out = nil
+
+	case outSendEnd:
+		out.stage = outAwaitDone
+		if out.reply.Differ.isEmpty() {
+			p.out = nil // handleReply has finished the exchange, and no done follows
 		}
 		return append([]byte{byte(kindEnd)}, r.tracker.gen.id[:]...)
 	}
 	return nil
 }
 
-func (r *Replica) nextKeyPage(x *outgoing) (m keyPage) {
-	x.batch = x.batch[:0]
-	for size := 64; ; x.iter.step() {
-		k, ok := x.iter.peek(r)
+// pageHeaderSize is the room that a page of keys leaves for its other fields.
+const pageHeaderSize = 64
+
+// nextKeyPage lists as many of the initiator's remaining keys as fit in one message.
+func (r *Replica) nextKeyPage(out *outgoing) keyPage {
+	var m keyPage
+	out.page = out.page[:0]
+
+	for size := pageHeaderSize; ; out.iter.step() {
+		k, ok := out.iter.peek(r)
 		if !ok {
 			m.Last = true
-			x.last = true
+			out.lastPage = true
 			return m
 		}
+
 		e := r.tracker.entry(k)
 		if e == nil || e.hidden() { // nil if compacted during the exchange
 			continue
 		}
-		l := keySummary{k, e.isStable(), e.hash}
-		size += l.size()
+
+		summary := keySummary{Key: k, Stable: !e.hasUnstableGarbage(), Hash: e.hash}
+		size += summary.size()
 		if size > maxBatch {
 			return m
 		}
-		m.Keys, x.batch = append(m.Keys, l), append(x.batch, k)
+		m.Keys = append(m.Keys, summary)
+		out.page = append(out.page, k)
 	}
 }
 
-// batch encodes as many queued states as fit in one message. It returns nil if none remain.
-func (r *Replica) batch(as kind, send *sendQueue) []byte {
+// nextBatch encodes as many queued states as fit in one message, and at least one. It returns nil if
+// none remain.
+func (r *Replica) nextBatch(messageKind kind, queue *sendQueue) []byte {
 	var b []byte
-	for len(send.keys) > 0 && len(b) <= maxBatch {
-		c := send.next(r)
-		if c.State.IsZero() { // compacted since it was queued
-			send.markSent(c)
+	for len(queue.keys) > 0 && len(b) <= maxBatch {
+		ks := queue.next(r)
+		if ks.State.IsZero() { // compacted since it was queued
+			queue.markSent(ks)
 			continue
 		}
-		if b == nil {
-			b = []byte{byte(as)}
+
+		first := b == nil
+		if first {
+			b = []byte{byte(messageKind)}
 		}
-		before := len(b)
-		b = c.append(b)
-		if len(b) > maxBatch && before > 1 {
-			return b[:before]
+
+		prevLen := len(b)
+		b = ks.append(b)
+		if len(b) > maxBatch && !first {
+			return b[:prevLen] // ks stays in the queue for the next message
 		}
-		send.markSent(c)
+		queue.markSent(ks)
 	}
 	return b
 }
 
+// handleBegin starts the responder's side of an exchange.
 func (r *Replica) handleBegin(p *peer, b []byte) error {
 	m, err := readBegin(b)
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case p.in != nil:
+	}
+	if p.in != nil {
 		return errUnexpected
 	}
 
-	x := &incoming{began: r.tracker.seq, gen: r.tracker.gen.id, members: m.Members}
-	x.reply = reply{Gen: r.tracker.gen.id, Members: r.memberList()}
-	for i := range m.Sums {
-		if m.Sums[i] != r.tracker.sums[i] {
-			x.reply.Differ |= 1 << i
+	var differ bucketSet
+	for bucket := range m.Sums {
+		if m.Sums[bucket] != r.tracker.sums[bucket] {
+			differ.add(bucket)
 		}
 	}
 
-	x.iter.remaining = x.reply.Differ
-	p.in = x
+	p.in = &incoming{
+		stage:   inSendReply,
+		began:   r.tracker.seq,
+		gen:     r.tracker.gen.id,
+		members: m.Members,
+		reply:   reply{Gen: r.tracker.gen.id, Members: r.memberList(), Differ: differ},
+		iter:    keyIterator{remaining: differ},
+	}
 	return nil
 }
 
 // nextIn returns the responder's next message, or nil.
 func (r *Replica) nextIn(p *peer) []byte {
-	x := p.in
-	if x == nil {
+	in := p.in
+	if in == nil {
 		return nil
 	}
 
-	switch x.stage {
-	case inReply:
-		x.stage = inWait
-		return x.reply.encode()
-	case inReturn:
-		if b := r.batch(kindReturn, &x.send); b != nil {
+	switch in.stage {
+	case inSendReply:
+		in.stage = inAwait
+		return in.reply.encode()
+
+	case inSendReturn:
+		if b := r.nextBatch(kindReturn, &in.send); b != nil {
 			return b
 		}
-		x.stage = inWait
-		return encodeWant(x.wanted)
-	case inDone:
+		in.stage = inAwait
+		return encodeWant(in.wanted)
+
+	case inSendDone:
 		p.in = nil
 		return []byte{byte(kindDone)}
 	}
@@ -230,203 +268,249 @@ func (r *Replica) nextIn(p *peer) []byte {
 
 func (r *Replica) handleReply(p *peer, b []byte) error {
 	m, err := readReply(b)
-	x := p.out
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case x == nil || x.stage != outWait:
+	}
+
+	out := p.out
+	if out == nil || out.stage != outAwaitReply {
 		return errUnexpected
 	}
 
-	x.theirs = m
-	x.iter.remaining = m.Differ
-	x.stage = outList
-	if m.Differ == 0 {
-		x.stage = outEnd
-		r.finishExchange(p, x.began, x.gen, m.Gen, 0, m.Members)
+	out.reply = m
+	out.iter.remaining = m.Differ
+	if !m.Differ.isEmpty() {
+		out.stage = outSendKeys
+		return nil
 	}
+
+	out.stage = outSendEnd
+	r.finishExchange(p, out.result())
 	return nil
 }
 
-// handleKeys compares a page of the peer's keys with the local keys.
+// handleKeys compares a page of the peer's keys with the local keys. Both are in the same order, so
+// one pass over them finds the keys that either side lacks.
 func (r *Replica) handleKeys(p *peer, b []byte) error {
 	m, err := readKeys(b)
 	if err != nil {
 		return err
 	}
 
-	x := p.in
-	if x == nil || x.stage != inWait || x.last || x.reply.Differ == 0 {
+	in := p.in
+	if in == nil || in.stage != inAwait || !in.expectsPage() {
 		return errUnexpected
 	}
-
-	for i, l := range m.Keys {
-		if x.reply.Differ>>bucketOf(l.Key)&1 == 0 || i > 0 && compareListed(m.Keys[i-1].Key, l.Key) >= 0 {
+	for i, theirs := range m.Keys {
+		requested := in.reply.Differ.has(bucketOf(theirs.Key))
+		ascending := i == 0 || compareListed(m.Keys[i-1].Key, theirs.Key) < 0
+		if !requested || !ascending {
 			return fmt.Errorf("%w: keys are out of order", vclock.ErrMalformed)
 		}
 	}
 
-	x.stage, x.last, x.send, x.wanted = inReturn, m.Last, sendQueue{}, make([]bool, len(m.Keys))
-	for i, l := range m.Keys {
-		x.wanted[i] = r.compare(x, l)
+	in.stage = inSendReturn
+	in.lastPage = m.Last
+	in.send = sendQueue{}
+	in.wanted = make([]bool, len(m.Keys))
+	for i, theirs := range m.Keys {
+		r.advanceTo(in, theirs.Key)
+		in.wanted[i] = r.compareKey(in, theirs)
+	}
+	if !m.Last {
+		return nil
 	}
 
-	for m.Last {
-		k, ok := x.iter.peek(r)
+	// No page will list the local keys that remain.
+	for {
+		k, ok := in.iter.peek(r)
 		if !ok {
-			break
+			return nil
 		}
-		r.queueUnlisted(x, k)
-		x.iter.step()
+		r.queueUnlisted(in, k)
+		in.iter.step()
 	}
-	return nil
 }
 
-// compare advances to l, queues the local keys that the peer needs, and reports whether to request
-// l.
-func (r *Replica) compare(x *incoming, l keySummary) bool {
+// expectsPage reports whether the initiator has yet to send its final page of keys.
+func (in *incoming) expectsPage() bool { return !in.reply.Differ.isEmpty() && !in.lastPage }
+
+// advanceTo moves the responder's iterator past a key that the peer listed, and queues the local
+// keys before it, which the peer did not list.
+func (r *Replica) advanceTo(in *incoming, listed checkpoints.Key) {
 	for {
-		k, ok := x.iter.peek(r)
-		if !ok || compareListed(k, l.Key) > 0 {
-			break
+		k, ok := in.iter.peek(r)
+		if !ok || compareListed(k, listed) > 0 {
+			return
 		}
-		x.iter.step()
-		if k != l.Key {
-			r.queueUnlisted(x, k)
+
+		in.iter.step()
+		if k != listed {
+			r.queueUnlisted(in, k)
 		}
 	}
+}
 
-	e := r.tracker.entry(l.Key)
+// compareKey reports whether to request a key that the peer listed. Hashes do not show which copy is
+// newer, so if they differ, it also queues the local copy for the peer.
+func (r *Replica) compareKey(in *incoming, theirs keySummary) bool {
+	e := r.tracker.entry(theirs.Key)
 	if e == nil {
 		return true
 	}
-	if e.hash == l.Hash {
+	if e.hash == theirs.Hash {
 		return false
 	}
-	if e.stableAt > 0 && (e.deleted || !l.Stable) {
-		x.unclean |= 1 << e.bucket
-	}
 
-	x.send.keys = append(x.send.keys, l.Key)
+	if e.mayBeUnstableAtPeer(theirs.Stable) {
+		in.unclean.add(e.bucket)
+	}
+	in.send.keys = append(in.send.keys, theirs.Key)
 	return true
 }
 
 // queueUnlisted queues a local key that the peer did not list.
-func (r *Replica) queueUnlisted(x *incoming, k checkpoints.Key) {
+func (r *Replica) queueUnlisted(in *incoming, k checkpoints.Key) {
 	e := r.tracker.entry(k)
 	if e == nil || e.hidden() { // the peer's copy is also stable, or already removed
 		return
 	}
-	if e.stableAt > 0 {
-		x.unclean |= 1 << e.bucket
+
+	if e.hasStableGarbage() {
+		in.unclean.add(e.bucket)
 	}
-	x.send.keys = append(x.send.keys, k)
+	in.send.keys = append(in.send.keys, k)
 }
 
 func (r *Replica) handleWant(p *peer, b []byte) error {
-	x := p.out
-	if x == nil || x.stage != outWant {
+	out := p.out
+	if out == nil || out.stage != outAwaitWant {
 		return errUnexpected
 	}
 
-	wanted, err := readWant(b, len(x.batch))
+	wanted, err := readWant(b, len(out.page))
 	if err != nil {
 		return err
 	}
 
-	x.stage = outGive
-	x.send = sendQueue{}
-	for i, w := range wanted {
-		if w {
-			x.send.keys = append(x.send.keys, x.batch[i])
+	out.stage = outSendGive
+	out.send = sendQueue{}
+	for i, k := range out.page {
+		if wanted[i] {
+			out.send.keys = append(out.send.keys, k)
 		}
 	}
 	return nil
 }
 
 func (r *Replica) handleReturn(p *peer, b []byte) error {
-	if p.out == nil || p.out.stage != outWant {
+	out := p.out
+	if out == nil || out.stage != outAwaitWant {
 		return errUnexpected
 	}
-	return r.mergeAll(p, b, &p.out.unclean)
+	return r.mergeBatch(p, b, &out.unclean)
 }
 
 func (r *Replica) handleGive(p *peer, b []byte) error {
-	if p.in == nil || p.in.stage != inWait || p.in.reply.Differ == 0 {
+	in := p.in
+	if in == nil || in.stage != inAwait || in.reply.Differ.isEmpty() {
 		return errUnexpected
 	}
-	return r.mergeAll(p, b, &p.in.unclean)
+	return r.mergeBatch(p, b, &in.unclean)
 }
 
-func (r *Replica) mergeAll(p *peer, b []byte, unclean *uint64) error {
-	all, err := readStates(b)
-	if err == nil {
-		err = r.check(all...)
-	}
+// mergeBatch merges the states in a give or return message, and adds to the unclean buckets.
+func (r *Replica) mergeBatch(p *peer, b []byte, unclean *bucketSet) error {
+	states, err := readStates(b)
 	if err != nil {
 		return err
 	}
+	if err := r.checkOwnVersions(states...); err != nil {
+		return err
+	}
 
-	for _, c := range all {
-		if e := r.tracker.entry(c.Key); e != nil && e.stableAt > 0 && (e.deleted || !c.Stable) {
-			*unclean |= 1 << e.bucket
+	for _, ks := range states {
+		e := r.tracker.entry(ks.Key)
+		if e != nil && e.mayBeUnstableAtPeer(ks.Stable) {
+			unclean.add(e.bucket)
 		}
-		r.merge(p, c)
-		r.progressReads(c.Key)
+
+		r.merge(p, ks)
+		r.progressReads(ks.Key)
 	}
 	return nil
 }
 
 func (r *Replica) handleEnd(p *peer, b []byte) error {
-	gen, err := readGeneration(b)
-	x := p.in
-	switch {
-	case err != nil:
+	theirGen, err := readGeneration(b)
+	if err != nil {
 		return err
-	case x == nil || x.stage != inWait || x.reply.Differ != 0 && !x.last:
+	}
+
+	in := p.in
+	if in == nil || in.stage != inAwait || in.expectsPage() {
 		return errUnexpected
 	}
 
-	x.stage = inDone
-	if x.reply.Differ == 0 {
-		p.in = nil
+	in.stage = inSendDone
+	if in.reply.Differ.isEmpty() {
+		p.in = nil // the initiator does not wait for done
 	}
 
-	r.finishExchange(p, x.began, x.gen, gen, x.unclean, x.members)
+	r.finishExchange(p, in.result(theirGen))
 	return nil
 }
 
 func (r *Replica) handleDone(p *peer, b []byte) error {
-	x := p.out
-	if x == nil || x.stage != outDone || len(b) > 0 {
+	out := p.out
+	if out == nil || out.stage != outAwaitDone || len(b) > 0 {
 		return errUnexpected
 	}
+
 	p.out = nil
-	r.finishExchange(p, x.began, x.gen, x.theirs.Gen, x.unclean, x.theirs.Members)
+	r.finishExchange(p, out.result())
 	return nil
 }
 
-// finishExchange records a completed exchange that started at sequence number began. ours and
-// theirs are the two generations. unclean marks the buckets in which the peer had unstable garbage.
-func (r *Replica) finishExchange(p *peer, began uint64, ours, theirs hash, unclean uint64, members []memberInfo) {
-	p.exchanged = max(p.exchanged, began)
-	r.recordMembers(p, members)
-	agreed := !r.cfg.rules.On(rules.CompactGenerations) || ours == theirs
-	if r.tracker.gen.known() && ours == r.tracker.gen.id && agreed {
-		for i := range p.clean {
-			if unclean>>i&1 == 0 {
-				p.clean[i] = max(p.clean[i], began)
+// exchangeResult is what either side learns from a completed exchange.
+type exchangeResult struct {
+	began    uint64 // keyTracker.seq at the start; the peer now has all changes up to it
+	ourGen   hash   // local generation at the start
+	theirGen hash
+	unclean  bucketSet
+	members  []memberInfo // the peer's member list
+}
+
+func (out *outgoing) result() exchangeResult {
+	return exchangeResult{
+		began: out.began, ourGen: out.gen, theirGen: out.reply.Gen, unclean: out.unclean, members: out.reply.Members,
+	}
+}
+
+func (in *incoming) result(theirGen hash) exchangeResult {
+	return exchangeResult{began: in.began, ourGen: in.gen, theirGen: theirGen, unclean: in.unclean, members: in.members}
+}
+
+// finishExchange records a completed exchange with p, and resumes whatever was waiting for it.
+func (r *Replica) finishExchange(p *peer, result exchangeResult) {
+	p.exchanged = max(p.exchanged, result.began)
+	r.recordMembers(p, result.members)
+
+	// The exchange is evidence for compaction only if both members were in the current generation.
+	current := r.tracker.gen.known() && result.ourGen == r.tracker.gen.id
+	agreed := !r.cfg.rules.On(rules.CompactGenerations) || result.ourGen == result.theirGen
+	if current && agreed {
+		for bucket := range p.clean {
+			if !result.unclean.has(bucket) {
+				p.clean[bucket] = max(p.clean[bucket], result.began)
 			}
 		}
 	}
 
-	p.due = r.now.Add(r.cfg.Interval)
-	if r.cfg.Self.ID > p.ID {
-		p.due = p.due.Add(r.cfg.Interval / 2)
-	}
+	p.due = r.now.Add(r.cfg.Interval + r.exchangeDelay(p))
 
 	r.compact()
-	r.recordDrain(p, began)
-	r.markAcked(p, func(c *pendingWrite) bool { return c.seq <= began })
+	r.recordDrain(p, result.began)
+	r.markAcked(p, func(w *pendingWrite) bool { return w.seq <= result.began })
 	r.progress()
 }

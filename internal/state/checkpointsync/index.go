@@ -9,30 +9,46 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
-// keyIndex is a lazily sorted list of keys. Listing a page sorts only the keys added since the
-// previous page.
+// keyIndex lets a Store, which keeps its keys in a map, list them in order and a page at a time.
+//
+// Sorting all keys for each page would be slow, and keeping them sorted would slow down writes. So
+// the index is lazy. A write only appends a new key to a list, and the next listing sorts that list
+// and merges it in. A removal does not touch the index at all. Readers skip removed keys, and the
+// index drops them once they make up about half of it.
+//
+// Every key of the store is in sorted or in added. The methods take the store's map as live.
 type keyIndex struct {
 	sorted []checkpoints.Key // may contain removed keys, and keys that are also in added
-	added  []checkpoints.Key // added since the last update, unsorted
+	added  []checkpoints.Key // added since the last update; unsorted, and may contain duplicates
 }
 
-// indexSlack is how far the index may exceed twice the number of live keys.
+// indexSlack is how far the index may exceed twice the number of live keys. It keeps a small store
+// from rebuilding its index all the time.
 const indexSlack = 64
 
-// add records a key that was just added to all.
-func (ix *keyIndex) add(k checkpoints.Key, all map[checkpoints.Key]checkpoints.State) {
+// oversized reports whether a list has so many removed keys that it is worth rebuilding.
+func oversized(list []checkpoints.Key, live map[checkpoints.Key]checkpoints.State) bool {
+	return len(list) > 2*len(live)+indexSlack
+}
+
+// add records a key that was just added to live.
+func (ix *keyIndex) add(k checkpoints.Key, live map[checkpoints.Key]checkpoints.State) {
 	ix.added = append(ix.added, k)
-	if len(ix.added) > 2*len(all)+indexSlack { // limit growth if update is never called
-		ix.sorted, ix.added = nil, slices.Collect(maps.Keys(all))
+
+	// If keys come and go and nobody lists them, added would grow without limit.
+	if oversized(ix.added, live) {
+		ix.sorted = nil
+		ix.added = slices.Collect(maps.Keys(live))
 	}
 }
 
 // update returns all keys in order. The result may include removed keys.
-func (ix *keyIndex) update(all map[checkpoints.Key]checkpoints.State) []checkpoints.Key {
-	if len(ix.added) == 0 && len(ix.sorted) <= 2*len(all)+indexSlack {
+func (ix *keyIndex) update(live map[checkpoints.Key]checkpoints.State) []checkpoints.Key {
+	if len(ix.added) == 0 && !oversized(ix.sorted, live) {
 		return ix.sorted
 	}
 
+	// Merge the two lists. A key that was removed and added again can be in both.
 	slices.SortFunc(ix.added, checkpoints.Key.Compare)
 	merged := make([]checkpoints.Key, 0, len(ix.sorted)+len(ix.added))
 	rest := ix.sorted
@@ -44,10 +60,13 @@ func (ix *keyIndex) update(all map[checkpoints.Key]checkpoints.State) []checkpoi
 			merged = append(merged, k)
 		}
 	}
-
 	merged = append(merged, rest...)
-	if len(merged) > 2*len(all)+indexSlack {
-		merged = slices.DeleteFunc(merged, func(k checkpoints.Key) bool { _, ok := all[k]; return !ok })
+
+	if oversized(merged, live) {
+		merged = slices.DeleteFunc(merged, func(k checkpoints.Key) bool {
+			_, isLive := live[k]
+			return !isLive
+		})
 	}
 
 	ix.sorted = merged
@@ -60,16 +79,24 @@ func (ix *keyIndex) update(all map[checkpoints.Key]checkpoints.State) []checkpoi
 func (s *Store) After(prefix string, after checkpoints.Key) iter.Seq2[checkpoints.Key, checkpoints.State] {
 	return func(yield func(checkpoints.Key, checkpoints.State) bool) {
 		keys := s.index.update(s.keys)
-		from, found := slices.BinarySearchFunc(keys, after, checkpoints.Key.Compare)
+
+		// Keys are ordered by lease name first, so those with the prefix are adjacent.
+		prefixStart, _ := slices.BinarySearchFunc(keys, checkpoints.Key{Lease: prefix}, checkpoints.Key.Compare)
+		pageStart, found := slices.BinarySearchFunc(keys, after, checkpoints.Key.Compare)
 		if found {
-			from++
+			pageStart++
 		}
-		first, _ := slices.BinarySearchFunc(keys, checkpoints.Key{Lease: prefix}, checkpoints.Key.Compare)
-		for _, k := range keys[max(from, first):] {
+
+		for _, k := range keys[max(pageStart, prefixStart):] {
 			if !strings.HasPrefix(k.Lease, prefix) {
 				return
 			}
-			if state, ok := s.keys[k]; ok && !yield(k, state) {
+
+			state, isLive := s.keys[k]
+			if !isLive {
+				continue
+			}
+			if !yield(k, state) {
 				return
 			}
 		}

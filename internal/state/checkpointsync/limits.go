@@ -11,6 +11,16 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
+// Every member keeps all checkpoints in memory, so a Store limits what clients can write. validate
+// checks a request against the hard limits, which are constants. checkLimits checks what the request
+// would leave in the store, mostly against the member's settings and the writer's quota. A quota is
+// the share of the total that one rule of the access policy may use. States from peers are merged
+// without these checks, so a store can be above its limits.
+//
+// A key takes memory for its versions, of which concurrent writes leave several, and for its context.
+// That is the set of writes seen, stored as intervals of their IDs, and each put adds its own context
+// to it.
+
 // Flags named in limit errors.
 const (
 	flagValue    = "--checkpoint-value-bytes"
@@ -26,15 +36,29 @@ const (
 	intervalCost = 32
 )
 
+const (
+	// maxStoredContext limits the intervals that clients can add to a stored context. It leaves room
+	// below MaxContext for merging after a partition. Above it, a write may add only one interval.
+	maxStoredContext = checkpoints.MaxContext / 4
+
+	// smallContext is the number of intervals up to which a replacement bypasses the limits. It allows
+	// for member restarts between compactions, but stops forged contexts from using unlimited memory.
+	smallContext = 64
+)
+
 // size returns the bytes that a key counts against the limits. It includes the context, because
 // clients can make that grow.
 func size(k checkpoints.Key, s checkpoints.State) uint64 {
 	if s.IsZero() {
 		return 0
 	}
-	return uint64(keyCost+len(k.Lease)+len(k.Name)+intervalCost*s.Context.Len()) + versionBytes(s)
+
+	keyBytes := keyCost + len(k.Lease) + len(k.Name)
+	contextBytes := intervalCost * s.Context.Len()
+	return uint64(keyBytes+contextBytes) + versionBytes(s)
 }
 
+// versionBytes returns the part of size that the versions take.
 func versionBytes(s checkpoints.State) uint64 {
 	n := versionCost * len(s.Versions)
 	for _, v := range s.Versions {
@@ -43,7 +67,7 @@ func versionBytes(s checkpoints.State) uint64 {
 	return uint64(n)
 }
 
-// validate checks p against the hard limits.
+// validate checks that p is well formed and within the hard limits.
 func (s *Store) validate(p checkpoints.Put) error {
 	if err := checkpoints.ValidateKey(p.Key); err != nil {
 		return err
@@ -71,12 +95,90 @@ func (s *Store) validate(p checkpoints.Put) error {
 			fmt.Sprintf("at most %d", checkpoints.MaxContext))
 	}
 
-	for i := range p.Context.All() {
-		if i.Actor == s.actor && i.To > s.counter {
+	// A context that covered this process's future writes would make them look replaced.
+	for interval := range p.Context.All() {
+		if interval.Actor == s.actor && interval.To > s.counter {
 			return invalid("context", "unknown write by this member", "a context returned by a read")
 		}
 	}
 	return nil
+}
+
+// checkLimits returns an error if p, which changes its key from before to after, exceeds a limit.
+func (s *Store) checkLimits(p checkpoints.Put, quota *quotas.Quota, before, after checkpoints.State) error {
+	// A merge can leave a key above these two limits, and its writer must still be able to save.
+	if len(after.Versions) > max(len(before.Versions), s.limits.Siblings) {
+		resource := fmt.Sprintf("versions of checkpoint %q of lease %q (read before writing, or resolve conflicts)",
+			p.Key.Name, p.Key.Lease)
+		return &leases.ExhaustedError{Resource: resource, Limit: uint64(s.limits.Siblings), Flag: flagSiblings}
+	}
+	if after.Context.Len() > max(before.Context.Len()+1, maxStoredContext) {
+		resource := fmt.Sprintf("context intervals in checkpoint %q of lease %q", p.Key.Name, p.Key.Lease)
+		return &leases.ExhaustedError{Resource: resource, Limit: maxStoredContext}
+	}
+
+	// Even in a full store, a job can overwrite its checkpoint with one that is no larger.
+	if isReplacement(before, after) {
+		return nil
+	}
+
+	growth := size(p.Key, after) - size(p.Key, before) // may wrap around; the sums are still correct
+	return s.checkBytes(p, quota, growth)
+}
+
+// isReplacement reports whether a change adds no version bytes and few context intervals.
+func isReplacement(before, after checkpoints.State) bool {
+	return versionBytes(after) <= versionBytes(before) &&
+		after.Context.Len() <= max(before.Context.Len()+1, smallContext)
+}
+
+// checkBytes returns an error if p's value is too large, or if growth more bytes do not fit in its
+// lease, the store or the quota.
+func (s *Store) checkBytes(p checkpoints.Put, quota *quotas.Quota, growth uint64) error {
+	if len(p.Data) > s.limits.Value {
+		return &leases.ExhaustedError{
+			Resource: "bytes in a checkpoint value",
+			Limit:    uint64(s.limits.Value),
+			Flag:     flagValue,
+		}
+	}
+
+	if s.usage(p.Key.Lease).bytes+growth > s.limits.Lease {
+		return &leases.ExhaustedError{
+			Resource: fmt.Sprintf("bytes in the checkpoints of lease %q", p.Key.Lease),
+			Limit:    s.limits.Lease,
+			Flag:     leases.MemoryFlag(flagLease, s.limits.Lease, checkpoints.DefaultLimits().Lease),
+		}
+	}
+
+	// A writer that is limited to a share of the total must be able to use that share, even if other
+	// rules are above theirs.
+	total := s.limits.Total
+	if quota.Partial() {
+		total += s.excess()
+	}
+	if s.bytes+growth > total {
+		use := s.TotalUse()
+		return &leases.ExhaustedError{Resource: use.Resource, Limit: s.limits.Total, Flag: use.Flag}
+	}
+
+	if !quota.Partial() {
+		return nil
+	}
+	needed := s.QuotaUse(quota).Used + int(growth)
+	return quota.Check(quotas.CheckpointBytes, needed, int(s.limits.Total))
+}
+
+// excess returns the bytes by which rules exceed their quotas, as they can after the total was lowered.
+func (s *Store) excess() uint64 {
+	var bytes uint64
+	for _, rule := range s.byRule {
+		use := s.QuotaUse(rule.quota)
+		if rule.quota.Partial() && use.Used > use.Limit {
+			bytes += uint64(use.Used - use.Limit)
+		}
+	}
+	return bytes
 }
 
 // SetTotal replaces Limits.Total for later writes.
@@ -85,58 +187,14 @@ func (s *Store) SetTotal(bytes uint64) { s.limits.Total = bytes }
 // TotalUse returns the use of Limits.Total.
 func (s *Store) TotalUse() quotas.Use {
 	return quotas.Use{
-		Resource: "bytes in all checkpoints", Used: int(s.bytes), Limit: int(s.limits.Total),
-		Flag: leases.MemoryFlag(flagTotal, s.limits.Total, checkpoints.DefaultLimits().Total),
+		Resource: "bytes in all checkpoints",
+		Used:     int(s.bytes),
+		Limit:    int(s.limits.Total),
+		Flag:     leases.MemoryFlag(flagTotal, s.limits.Total, checkpoints.DefaultLimits().Total),
 	}
 }
 
-// checkLimits returns an error if the change from before to after exceeds a limit.
-func (s *Store) checkLimits(p checkpoints.Put, quota *quotas.Quota, before, after checkpoints.State) error {
-	growth := size(p.Key, after) - size(p.Key, before) // may wrap around; the sums are still correct
-	exhausted := func(resource string, limit uint64, flag string) error {
-		return &leases.ExhaustedError{Resource: resource, Limit: limit, Flag: flag}
-	}
-
-	switch {
-	case len(after.Versions) > max(len(before.Versions), s.limits.Siblings):
-		return exhausted(
-			fmt.Sprintf("versions of checkpoint %q of lease %q (read before writing, or resolve conflicts)",
-				p.Key.Name, p.Key.Lease), uint64(s.limits.Siblings), flagSiblings,
-		)
-	case after.Context.Len() > max(before.Context.Len()+1, maxStoredContext):
-		return exhausted(fmt.Sprintf("context intervals in checkpoint %q of lease %q", p.Key.Name, p.Key.Lease),
-			maxStoredContext, "")
-	case isReplacement(before, after):
-		return nil
-	case len(p.Data) > s.limits.Value:
-		return exhausted("bytes in a checkpoint value", uint64(s.limits.Value), flagValue)
-	case s.usage(p.Key.Lease).bytes+growth > s.limits.Lease:
-		return exhausted(fmt.Sprintf("bytes in the checkpoints of lease %q", p.Key.Lease), s.limits.Lease,
-			leases.MemoryFlag(flagLease, s.limits.Lease, checkpoints.DefaultLimits().Lease))
-	case s.bytes+growth > s.limits.Total+s.excess(quota):
-		u := s.TotalUse()
-		return exhausted(u.Resource, s.limits.Total, u.Flag)
-	case quota.Partial():
-		return quota.Check(quotas.CheckpointBytes, s.QuotaUse(quota).Used+int(growth), int(s.limits.Total))
-	}
-	return nil
-}
-
-// excess returns the bytes by which rules exceed their quotas, as they can after the total was lowered.
-// They do not count against q, if that is a quota: its holders must still be able to save.
-func (s *Store) excess(q *quotas.Quota) (bytes uint64) {
-	if !q.Partial() {
-		return 0
-	}
-	for _, r := range s.byRule {
-		if u := s.QuotaUse(r.quota); r.quota.Partial() && u.Used > u.Limit {
-			bytes += uint64(u.Used - u.Limit)
-		}
-	}
-	return bytes
-}
-
-// ruleUsage is the size of the checkpoints that count against a quota.
+// ruleUsage is the size of the checkpoints that count against a quota. Store.set keeps it current.
 type ruleUsage struct {
 	quota *quotas.Quota
 	bytes uint64
@@ -144,29 +202,17 @@ type ruleUsage struct {
 
 // QuotaUse returns the bytes under q's names. Only the first call for those names visits every lease.
 func (s *Store) QuotaUse(q *quotas.Quota) quotas.Use {
-	i := slices.IndexFunc(s.byRule, func(r ruleUsage) bool { return r.quota.Rule == q.Rule })
+	i := slices.IndexFunc(s.byRule, func(u ruleUsage) bool { return u.quota.Rule == q.Rule })
 	if i < 0 {
-		i, s.byRule = len(s.byRule), append(s.byRule, ruleUsage{quota: q})
+		i = len(s.byRule)
+		s.byRule = append(s.byRule, ruleUsage{quota: q})
 		for lease, u := range s.leases { //arch:any-order it sums them
 			if q.Match(lease) {
 				s.byRule[i].bytes += u.bytes
 			}
 		}
 	}
-	s.byRule[i].quota = q // a reload may have changed its share
+
+	s.byRule[i].quota = q // a reload of the policy may have changed its share
 	return q.Use(quotas.CheckpointBytes, int(s.byRule[i].bytes), int(s.limits.Total))
-}
-
-// maxStoredContext limits the intervals that clients can add to a stored context. It leaves room
-// below MaxContext for merging after a partition. Above it, a write may add only one interval.
-const maxStoredContext = checkpoints.MaxContext / 4
-
-// smallContext is the number of intervals up to which a replacement bypasses the limits. It allows
-// for member restarts between compactions, but stops forged contexts from using unlimited memory.
-const smallContext = 64
-
-// isReplacement reports whether a change adds no version bytes and few context intervals.
-func isReplacement(before, after checkpoints.State) bool {
-	return versionBytes(after) <= versionBytes(before) &&
-		after.Context.Len() <= max(before.Context.Len()+1, smallContext)
 }

@@ -5,22 +5,29 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
+// Members replicate a key by sending its state: its versions, of which concurrent writes can leave
+// many, and its context, the set of IDs (dots) of all writes seen. The receiver removes any version
+// that is in the sender's context but not among its versions, because it has been replaced.
+//
 // A state that is too large for one message is sent in parts. Each part is a delta state (Almeida,
-// Shoker and Baquero, "Delta State Replicated Data Types", 2018). Its context covers only its own
-// versions, so it cannot replace those of another part. The last part carries the rest of the
-// context, so old versions disappear only after their replacements arrive. Together the parts cover
-// the state at the time the last one was built.
+// Shoker and Baquero, "Delta State Replicated Data Types", 2018), which the receiver merges like any
+// other. Its context covers only its own versions, so it cannot replace those of another part. The
+// last part carries the rest of the context, so old versions disappear only after their replacements
+// arrive.
+//
+// The sender keeps no copy of the state. It builds each part from the current one, so together the
+// parts cover the state at the time the last one was built.
 
 // maxPart limits the version bytes in a part. A part always has room for one version.
 const maxPart = 4 << 20
 
-// extent is how much of a state a message carries.
+// extent is how much of a state a message carries. Its values appear in messages.
 type extent byte
 
 const (
-	whole extent = iota
-	part         // more parts follow
-	last         // the final part
+	extentWhole extent = iota // all of it
+	extentPart                // more parts follow
+	extentLast                // the final part
 )
 
 // sendQueue holds keys to send in order, whole or in parts.
@@ -29,50 +36,64 @@ type sendQueue struct {
 	sent vclock.Context // versions of the first key that were already sent
 }
 
-// next returns the next part of the first key. Its State is zero if the key was compacted.
-func (s *sendQueue) next(r *Replica) keyState { return r.nextPart(s.keys[0], s.sent) }
+// next returns the next part of the first key, without advancing the queue. Its State is zero if the
+// key was compacted.
+func (q *sendQueue) next(r *Replica) keyState { return r.nextPart(q.keys[0], q.sent) }
 
-// markSent records that c was sent, and reports whether it completed the key.
-func (s *sendQueue) markSent(c keyState) bool {
-	if c.Extent == part {
-		s.sent = s.sent.Union(c.State.Context)
+// markSent advances the queue past ks, a result of next. It reports whether that completed the key.
+func (q *sendQueue) markSent(ks keyState) bool {
+	if ks.Extent == extentPart {
+		q.sent = q.sent.Union(ks.State.Context)
 		return false
 	}
-	s.keys = s.keys[1:]
-	s.sent = vclock.Context{}
+
+	q.keys = q.keys[1:]
+	q.sent = vclock.Context{}
 	return true
 }
 
-// nextPart returns the whole state of k if it fits, and otherwise the part that follows sent.
+// nextPart returns the whole state of k if none of it was sent and it fits in a message. Otherwise it
+// returns the part that follows the versions in sent.
 func (r *Replica) nextPart(k checkpoints.Key, sent vclock.Context) keyState {
-	s := r.store.State(k)
-	if sent.IsEmpty() && versionBytes(s) <= uint64(r.cfg.part) && len(s.Versions) <= maxSiblings {
+	state := r.store.State(k)
+	fits := versionBytes(state) <= uint64(r.cfg.part) && len(state.Versions) <= maxSiblings
+	if sent.IsEmpty() && fits {
 		e := r.tracker.entry(k)
-		return keyState{Key: k, Stable: e == nil || e.isStable(), State: s}
+		return keyState{Key: k, Extent: extentWhole, Stable: e == nil || !e.hasUnstableGarbage(), State: state}
 	}
-	piece, rest := split(s, sent, r.cfg.part)
-	if rest {
-		return keyState{Key: k, Extent: part, State: piece}
+
+	part, more := split(state, sent, r.cfg.part)
+	if more {
+		return keyState{Key: k, Extent: extentPart, State: part}
 	}
-	return keyState{Key: k, Extent: last, State: piece}
+	return keyState{Key: k, Extent: extentLast, State: part}
 }
 
-// split returns the part of s that follows sent, and whether more parts remain.
-func split(s checkpoints.State, sent vclock.Context, limit int) (piece checkpoints.State, rest bool) {
-	size := 0
-	var here, before []vclock.Dot
-	for _, v := range s.Versions {
+// split returns the part of state that follows the versions in sent, and whether more parts remain.
+// limit is the most version bytes in a part.
+func split(state checkpoints.State, sent vclock.Context, limit int) (part checkpoints.State, more bool) {
+	var (
+		versions    []checkpoints.Version // of this part
+		dots        []vclock.Dot          // of those versions
+		size        int                   // of those versions
+		earlierDots []vclock.Dot          // of the versions in earlier parts that the state still has
+	)
+	for _, v := range state.Versions {
 		if sent.Has(v.Dot) {
-			before = append(before, v.Dot)
+			earlierDots = append(earlierDots, v.Dot)
 			continue
 		}
+
 		size += versionCost + len(v.Value.Data)
-		if n := len(piece.Versions); n > 0 && (size > limit || n == maxSiblings) {
-			return checkpoints.State{Context: vclock.Dots(here...), Versions: piece.Versions}, true
+		full := size > limit || len(versions) == maxSiblings
+		if full && len(versions) > 0 {
+			return checkpoints.State{Context: vclock.Dots(dots...), Versions: versions}, true
 		}
-		piece.Versions, here = append(piece.Versions, v), append(here, v.Dot)
+		versions = append(versions, v)
+		dots = append(dots, v.Dot)
 	}
 
-	piece.Context = s.Context.Minus(vclock.Dots(before...))
-	return piece, false
+	// The last part must leave out the dots of the earlier ones, or it would remove their versions.
+	context := state.Context.Minus(vclock.Dots(earlierDots...))
+	return checkpoints.State{Context: context, Versions: versions}, false
 }

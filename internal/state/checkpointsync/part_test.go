@@ -238,7 +238,7 @@ func TestPartsDoNotTriggerCompaction(t *testing.T) {
 		},
 	}
 	for _, k := range []checkpoints.Key{keyOf(1), keyOf(2)} {
-		ra.merge(ra.peers[b.ID], keyState{Key: k, Extent: part, State: s})
+		ra.merge(ra.peers[b.ID], keyState{Key: k, Extent: extentPart, State: s})
 		if _, ok := ra.Store().State(k).Get(d); !ok {
 			t.Errorf("%v: part was not merged", k)
 		}

@@ -11,34 +11,48 @@ import (
 	"github.com/coordd/coordd/vclock/peers"
 )
 
+// This file handles reads. The local copy of a key may be out of date, so there are two kinds. A
+// plain read only has to include what its client has seen before. A complete read has to include
+// every confirmed write. Such a write is at two sites, so it is enough to query all sites but one
+// and merge the responses.
+//
+// A response counts only if its sender is synced, that is, has fetched the writes from before its
+// start (see syncstate.go). In a cluster with an arbiter, a complete read must also find the write
+// that the arbiter has on record (see watermark.go).
+
 // pendingRead is a read awaiting responses from peers.
 type pendingRead struct {
-	id        uint64
+	id        uint64 // matches responses to the read; the first is 1
 	key       checkpoints.Key
-	seen      vclock.Context
-	complete  bool
+	seen      vclock.Context   // the writes that the client has seen, which the result should include
+	complete  bool             // a complete read, not a plain one
 	recheck   bool             // it waits for every connected peer; see PutSequence.Recheck
-	watermark *LoadedWatermark // nil without an arbiter
+	watermark *LoadedWatermark // nil for a plain read, and without an arbiter
 	done      func(checkpoints.ReadResult)
 
-	queries map[string]*peerQuery // by member ID
+	queries map[string]*peerQuery // by member ID; see queryFor
 	remote  checkpoints.State     // merged responses
 }
 
-// peerQuery tracks one peer's response to a read.
+// peerQuery tracks one peer's response to a read. The zero value is a query that is yet to be sent.
 type peerQuery struct {
-	sent, responded bool
-	actor           vclock.Actor // the process that responded
-	synced          bool         // the peer was synced when it responded
-	members         []memberInfo
-	retryAt         clock.Instant // when to retry if the response does not count
+	sent      bool
+	responded bool // the last part of the response has arrived, and the fields below are set
+
+	actor   vclock.Actor  // the process that responded
+	synced  bool          // the peer was synced when it responded
+	members []memberInfo  // the peer's member list when it responded
+	retryAt clock.Instant // when to ask again if the response does not count
 }
 
-// counts reports whether a response counts toward a complete read. The peer must be synced. It must
-// also list no unknown member, because a write confirmed by that member could be missed.
-func (r *Replica) counts(a *peerQuery) bool {
-	synced := !r.cfg.rules.On(rules.ReadSynced) || a.synced && r.knows(a.members)
-	return a.responded && synced
+// queryFor returns the read's query to p, which it creates on first use.
+func (read *pendingRead) queryFor(p *peer) *peerQuery {
+	q := read.queries[p.ID]
+	if q == nil {
+		q = &peerQuery{}
+		read.queries[p.ID] = q
+	}
+	return q
 }
 
 // Read reads a key and calls done, possibly before it returns. cancel stops the wait and passes the
@@ -54,7 +68,7 @@ func (r *Replica) counts(a *peerQuery) bool {
 func (r *Replica) Read(
 	k checkpoints.Key, seen vclock.Context, complete bool, done func(checkpoints.ReadResult),
 ) (cancel func()) {
-	return r.read(&pendingRead{key: k, seen: seen, complete: complete, done: done})
+	return r.startRead(&pendingRead{key: k, seen: seen, complete: complete, done: done})
 }
 
 // ReadWithWatermark is a complete read in a cluster with an arbiter. The caller must have loaded w
@@ -62,164 +76,221 @@ func (r *Replica) Read(
 func (r *Replica) ReadWithWatermark(
 	k checkpoints.Key, seen vclock.Context, w LoadedWatermark, done func(checkpoints.ReadResult),
 ) (cancel func()) {
-	return r.read(&pendingRead{key: k, seen: seen, complete: true, watermark: &w, done: done})
+	return r.startRead(&pendingRead{key: k, seen: seen, complete: true, watermark: &w, done: done})
 }
 
-func (r *Replica) read(d *pendingRead) (cancel func()) {
+// startRead registers a read. Unless it can finish at once, nextQuery then sends its queries.
+func (r *Replica) startRead(read *pendingRead) (cancel func()) {
 	r.lastReadID++
-	d.id, d.queries = r.lastReadID, map[string]*peerQuery{}
-	r.reads = append(r.reads, d)
-	r.tryFinishRead(d)
-	return func() { r.finishRead(d) }
+	read.id = r.lastReadID
+	read.queries = map[string]*peerQuery{}
+	r.reads = append(r.reads, read)
+
+	r.tryFinishRead(read)
+	return func() { r.finishRead(read) }
 }
 
-// state returns the local state merged with the responses.
-func (r *Replica) state(d *pendingRead) checkpoints.State { return r.store.State(d.key).Join(d.remote) }
-
-func (pr *pendingRead) queryFor(p *peer) *peerQuery {
-	a := pr.queries[p.ID]
-	if a == nil {
-		a = &peerQuery{}
-		pr.queries[p.ID] = a
-	}
-	return a
-}
-
-// tryFinishRead completes d if it has enough responses.
-func (r *Replica) tryFinishRead(d *pendingRead) {
-	if d.complete && r.outcome(d) == readWaiting {
-		return
-	}
-	if !d.recheck && r.state(d).Context.Covers(d.seen) || r.connectedResponded(d) {
-		r.finishRead(d)
-	}
-}
-
-// connectedResponded reports whether every connected peer has responded to d.
-func (r *Replica) connectedResponded(d *pendingRead) bool {
-	return !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return p.connected && !d.queryFor(p).responded })
+// mergedState returns the local state of the read's key, merged with the responses.
+func (r *Replica) mergedState(read *pendingRead) checkpoints.State {
+	return r.store.State(read.key).Join(read.remote)
 }
 
 // progressReads rechecks the pending reads of k.
 func (r *Replica) progressReads(k checkpoints.Key) {
-	for _, d := range slices.Clone(r.reads) {
-		if d.key == k {
-			r.tryFinishRead(d)
+	for _, read := range slices.Clone(r.reads) {
+		if read.key == k {
+			r.tryFinishRead(read)
 		}
 	}
 }
 
-// isComplete reports whether the responses must include every confirmed write. Each such write is
-// stored at two sites, or at two members of a single-site cluster.
-func (r *Replica) isComplete(d *pendingRead) bool {
-	if !r.member {
+// tryFinishRead completes a read if it has enough responses.
+func (r *Replica) tryFinishRead(read *pendingRead) {
+	if read.complete && r.outcome(read) == readWaiting {
+		return
+	}
+
+	// Wait for what the client has seen, but only while some peer could still supply it.
+	satisfied := !read.recheck && r.mergedState(read).Context.Covers(read.seen)
+	if satisfied || r.connectedResponded(read) {
+		r.finishRead(read)
+	}
+}
+
+// connectedResponded reports whether every connected peer has responded to a read.
+func (r *Replica) connectedResponded(read *pendingRead) bool {
+	awaited := func(p *peer) bool { return p.connected && !read.queryFor(p).responded }
+	return !slices.ContainsFunc(r.sortedPeers, awaited)
+}
+
+// counts reports whether a response counts toward a complete read. The peer must be synced. It must
+// also list no unknown member, because a write confirmed by that member could be missed.
+func (r *Replica) counts(q *peerQuery) bool {
+	if !q.responded {
 		return false
 	}
-
-	sites := r.sites()
-	missing := map[string]bool{}
-	unavailable := 0
-	markMissing := func(site string) { missing[site] = true; unavailable++ }
-	if !r.countsSelf() {
-		markMissing(r.cfg.Self.Site)
+	if !r.cfg.rules.On(rules.ReadSynced) {
+		return true
 	}
-
-	for _, p := range r.sortedPeers {
-		if !r.counts(d.queryFor(p)) {
-			markMissing(p.Site)
-		}
-	}
-	if len(sites) == 1 {
-		return unavailable <= min(1, len(r.peers))
-	}
-	return len(missing) <= 1
+	return q.synced && r.knows(q.members)
 }
 
 // countsSelf reports whether the local store counts toward a complete read.
 func (r *Replica) countsSelf() bool { return !r.cfg.rules.On(rules.ReadSynced) || r.synced }
 
-// finishRead completes d with the responses received so far.
-func (r *Replica) finishRead(d *pendingRead) {
-	i := slices.Index(r.reads, d)
+// hasQuorum reports whether the responses must include every write that is stored at two sites, or
+// at two members of a single-site cluster.
+func (r *Replica) hasQuorum(read *pendingRead) bool {
+	if !r.member {
+		return false
+	}
+
+	missingMembers := 0
+	missingSites := map[string]bool{}
+	if !r.countsSelf() {
+		missingMembers++
+		missingSites[r.cfg.Self.Site] = true
+	}
+	for _, p := range r.sortedPeers {
+		if !r.counts(read.queryFor(p)) {
+			missingMembers++
+			missingSites[p.Site] = true
+		}
+	}
+
+	if len(r.sites()) == 1 {
+		return missingMembers <= min(1, len(r.peers)) // the only member of a cluster must count
+	}
+	return len(missingSites) <= 1
+}
+
+// finishRead completes a read with the responses received so far, unless it has finished already.
+func (r *Replica) finishRead(read *pendingRead) {
+	i := slices.Index(r.reads, read)
 	if i < 0 {
 		return
 	}
-
 	r.reads = slices.Delete(r.reads, i, i+1)
-	s := r.state(d)
-	outcome := r.outcome(d)
-	f := checkpoints.ReadResult{
-		View: checkpoints.NewView(d.key, s), Complete: outcome == readComplete, Lost: outcome == readLost,
+
+	state := r.mergedState(read)
+	outcome := r.outcome(read)
+	result := checkpoints.ReadResult{
+		View:     checkpoints.NewView(read.key, state),
+		Complete: read.complete && outcome == readComplete,
+		Lost:     outcome == readLost,
 	}
 
-	behind := !s.Context.Covers(d.seen.Only(func(a vclock.Actor) bool { return !r.hasAllFrom(d, a) }))
-	if d.complete && !f.Complete && !r.countsSelf() {
-		f.Missing = append(f.Missing, r.cfg.Self.Name)
+	incomplete := read.complete && !result.Complete
+	if incomplete {
+		result.Missing = r.uncountedMembers(read)
+	} else if !read.complete && r.isBehind(read, state) {
+		result.Missing = r.silentPeers(read)
 	}
 
-	for _, p := range r.sortedPeers {
-		a := d.queryFor(p)
-		if d.complete && !f.Complete && !r.counts(a) || !d.complete && behind && !a.responded {
-			f.Missing = append(f.Missing, p.Name)
+	if watermark := read.watermark; watermark != nil {
+		if watermark.Paused {
+			result.Missing = append(result.Missing, peers.PausedArbiter)
+		} else if watermark.Unavailable {
+			result.Missing = append(result.Missing, peers.Arbiter)
 		}
-	}
-	if d.watermark != nil {
-		if d.watermark.Paused {
-			f.Missing = append(f.Missing, peers.PausedArbiter)
-		} else if d.watermark.Unavailable {
-			f.Missing = append(f.Missing, peers.Arbiter)
+
+		// The client's next write must rank above the watermark, even if the view does not show the
+		// write that set it.
+		if result.View.Winner == nil || incomplete {
+			result.View.N = max(result.View.N, watermark.N)
 		}
-		if f.View.Winner == nil || !f.Complete { // the next write must pass the watermark
-			f.View.N = max(f.View.N, d.watermark.N)
-		}
-	}
-	if d.complete && !f.Complete {
-		f.MinToken = r.minToken(d, f.View)
 	}
 
-	f.Complete = f.Complete && d.complete
-	d.done(f)
+	if incomplete {
+		result.MinToken = r.minToken(read, result.View)
+	}
+	read.done(result)
 }
 
-// hasAllFrom reports whether d has every surviving write of actor a. That holds if a is this
-// process or has responded, and is synced (a removed and re-added process has lost its writes). It
-// also holds if a is retired and was compacted here. An unknown actor does not qualify: it may be
-// an unreachable member that has restarted.
-func (r *Replica) hasAllFrom(d *pendingRead, a vclock.Actor) bool {
+// uncountedMembers returns the names of the members that do not count toward a complete read.
+func (r *Replica) uncountedMembers(read *pendingRead) []string {
+	var names []string
+	if !r.countsSelf() {
+		names = append(names, r.cfg.Self.Name)
+	}
+	for _, p := range r.sortedPeers {
+		if !r.counts(read.queryFor(p)) {
+			names = append(names, p.Name)
+		}
+	}
+	return names
+}
+
+// silentPeers returns the names of the peers that have not responded to a read.
+func (r *Replica) silentPeers(read *pendingRead) []string {
+	var names []string
+	for _, p := range r.sortedPeers {
+		if !read.queryFor(p).responded {
+			names = append(names, p.Name)
+		}
+	}
+	return names
+}
+
+// isBehind reports whether state lacks a write that the client has seen and that may still exist.
+func (r *Replica) isBehind(read *pendingRead, state checkpoints.State) bool {
+	mayBeElsewhere := read.seen.Only(func(a vclock.Actor) bool { return !r.hasAllFrom(read, a) })
+	return !state.Context.Covers(mayBeElsewhere)
+}
+
+// hasAllFrom reports whether a read has every surviving write that the process a accepted. An
+// unknown actor does not qualify: it may be an unreachable member that has restarted.
+func (r *Replica) hasAllFrom(read *pendingRead, a vclock.Actor) bool {
 	if !r.cfg.rules.On(rules.ReadCompacted) {
 		return false
 	}
-	responded := func(p *peer) bool {
-		return d.queryFor(p).responded && d.queryFor(p).synced && d.queryFor(p).actor == a
+	if r.dropped[a] {
+		return true // it is retired, and its dots were compacted here
 	}
-	return a == r.cfg.Actor && r.countsSelf() || r.dropped[a] || slices.ContainsFunc(r.sortedPeers, responded)
+
+	// A process has its own writes, but only if it is synced: one that was removed and added again has
+	// discarded them.
+	if a == r.cfg.Actor && r.countsSelf() {
+		return true
+	}
+	return slices.ContainsFunc(r.sortedPeers, func(p *peer) bool {
+		q := read.queryFor(p)
+		return q.responded && q.synced && q.actor == a
+	})
 }
 
 // resetQueries marks outstanding queries to p for resending on the next stream.
 func (r *Replica) resetQueries(p *peer) {
-	for _, d := range r.reads {
-		if a := d.queryFor(p); a.sent && !a.responded {
-			a.sent = false
+	for _, read := range r.reads {
+		q := read.queryFor(p)
+		if q.sent && !q.responded {
+			q.sent = false
 		}
 	}
 }
 
-// retry queries p again if its response did not count.
-func (pr *pendingRead) retry(r *Replica, p *peer) {
-	if a := pr.queryFor(p); pr.complete && a.responded && !r.counts(a) && !r.now.Before(a.retryAt) {
-		*a = peerQuery{}
+// retryQuery makes a complete read query p again if its response did not count. The peer may have
+// synced since, or the two members may now agree on the configuration.
+func (r *Replica) retryQuery(read *pendingRead, p *peer) {
+	q := read.queryFor(p)
+	unusable := read.complete && q.responded && !r.counts(q)
+	if unusable && !r.now.Before(q.retryAt) {
+		*q = peerQuery{}
 	}
 }
 
+// nextQuery returns the next query for p, or nil.
 func (r *Replica) nextQuery(p *peer) []byte {
 	if p.outstanding == maxQueries {
 		return nil
 	}
-	for _, d := range r.reads {
-		if a := d.queryFor(p); !a.sent {
-			a.sent = true
+
+	for _, read := range r.reads {
+		q := read.queryFor(p)
+		if !q.sent {
+			q.sent = true
 			p.outstanding++
-			return query{d.id, d.key}.encode()
+			return query{ID: read.id, Key: read.key}.encode()
 		}
 	}
 	return nil
@@ -227,23 +298,27 @@ func (r *Replica) nextQuery(p *peer) []byte {
 
 func (r *Replica) handleQuery(p *peer, b []byte) error {
 	m, err := readQuery(b)
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case len(p.queries) == maxQueries:
+	}
+	if len(p.queries) == maxQueries {
 		return errUnexpected
 	}
+
 	p.queries = append(p.queries, m)
 	return nil
 }
 
+// nextResponse returns the response to p's oldest query, or nil. A large state takes several
+// responses (see part.go), and the query stays in the queue until the last.
 func (r *Replica) nextResponse(p *peer) []byte {
 	if len(p.queries) == 0 {
 		return nil
 	}
+
 	q := p.queries[0]
 	m := response{ID: q.ID, Synced: r.synced, Members: r.memberList(), Result: r.nextPart(q.Key, p.partsSent)}
-	if m.Result.Extent == part {
+	if m.Result.Extent == extentPart {
 		p.partsSent = p.partsSent.Union(m.Result.State.Context)
 	} else {
 		p.queries = p.queries[1:]
@@ -254,40 +329,58 @@ func (r *Replica) nextResponse(p *peer) []byte {
 
 func (r *Replica) handleResponse(p *peer, b []byte) error {
 	m, err := readResponse(b)
-	if err == nil {
-		err = r.check(m.Result)
-	}
 	if err != nil {
 		return err
 	}
-	if p.outstanding == 0 || m.ID == 0 || m.ID > r.lastReadID {
+	if err := r.checkOwnVersions(m.Result); err != nil {
+		return err
+	}
+
+	validID := m.ID >= 1 && m.ID <= r.lastReadID
+	if p.outstanding == 0 || !validID {
 		return errUnexpected
 	}
 
-	i := slices.IndexFunc(r.reads, func(d *pendingRead) bool { return d.id == m.ID })
-	has := !m.Result.State.IsZero()
-	if i >= 0 && has && m.Result.Key != r.reads[i].key {
+	read := r.findRead(m.ID)
+	peerHasKey := !m.Result.State.IsZero()
+	if read != nil && peerHasKey && m.Result.Key != read.key {
 		return fmt.Errorf("%w: response is for a different key", vclock.ErrMalformed)
 	}
 
-	all := m.Result.Extent != part
-	if all {
+	// The response repairs the local copy, even if nobody waits for it any longer.
+	final := m.Result.Extent != extentPart
+	if final {
 		p.outstanding--
 	}
-	if has {
+	if peerHasKey {
 		r.merge(p, m.Result)
 	}
-	if i < 0 {
-		return nil // the read already finished or was canceled
+	if read == nil {
+		return nil
 	}
 
-	d := r.reads[i]
-	d.remote = d.remote.Join(m.Result.State)
-	if all {
-		a := d.queryFor(p)
-		a.responded, a.actor, a.synced, a.members, a.retryAt = true, p.actor, m.Synced, m.Members,
-			r.now.Add(r.cfg.Interval/10)
-		r.tryFinishRead(d)
+	read.remote = read.remote.Join(m.Result.State)
+	if !final {
+		return nil
+	}
+
+	q := read.queryFor(p)
+	q.responded = true
+	q.actor = p.actor
+	q.synced = m.Synced
+	q.members = m.Members
+	q.retryAt = r.now.Add(r.retryInterval())
+
+	r.tryFinishRead(read)
+	return nil
+}
+
+// findRead returns the pending read with the given ID, or nil if it has finished or was canceled.
+func (r *Replica) findRead(id uint64) *pendingRead {
+	for _, read := range r.reads {
+		if read.id == id {
+			return read
+		}
 	}
 	return nil
 }

@@ -7,18 +7,27 @@ import (
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/vclock/checkpoints"
-	"github.com/coordd/coordd/vclock/peers"
 )
+
+// A complete read must return the last confirmed write of a key, or fail. Responses from a quorum,
+// which is all sites but one, normally ensure that. They do not if the members that confirmed the
+// write have lost their data, or if one site confirmed it alone. So the arbiter, the external store
+// that all members share, keeps a small record of a recent write to each key: its watermark.
+//
+// This file decides what a read may conclude from the watermark and the members' responses. put.go
+// decides when a write must raise the watermark.
 
 // Watermark identifies a write to a key. The arbiter stores one for each key, and a read is complete
 // only if it finds that write or a later one. The zero value means that the key has none.
 type Watermark struct {
+	// These fields are those of the write's checkpoints.Value.
 	Token   tokens.Token
 	N       uint64
 	Writer  checkpoints.Writer
 	Deleted bool
+
 	// Exact means that every later confirmed write was stored by all members, so any copy that has
-	// reached the watermark is current. It is set if some member has no disk.
+	// reached the watermark is current. It is set unless every member is known to have a disk.
 	Exact bool
 }
 
@@ -27,19 +36,23 @@ func (w Watermark) Compare(o Watermark) int {
 	return cmp.Or(cmp.Compare(w.Token, o.Token), cmp.Compare(w.N, o.N), slices.Compare(w.Writer[:], o.Writer[:]))
 }
 
+// isAbsent reports whether the arbiter has no record of the key. No write has the token 0.
+func (w Watermark) isAbsent() bool { return w.Token == 0 }
+
 // reachedBy reports whether v has the watermark's write or a later one.
 func (w Watermark) reachedBy(v checkpoints.View) bool {
 	if v.Winner == nil {
-		return w.Token == 0 || w.Deleted // a tombstone may have been compacted
+		return w.isAbsent() || w.Deleted // a tombstone may have been compacted
 	}
-	found := v.Winner.Value
-	return w.Compare(Watermark{Token: found.Token, N: found.N, Writer: found.Writer}) <= 0
+
+	winner := v.Winner.Value
+	return w.Compare(Watermark{Token: winner.Token, N: winner.N, Writer: winner.Writer}) <= 0
 }
 
 // LoadedWatermark is the result of loading a key's watermark from the arbiter.
 type LoadedWatermark struct {
 	Watermark
-	Damaged     bool
+	Damaged     bool // the arbiter has a record, but it cannot be decoded
 	Unavailable bool // the arbiter did not respond
 	Paused      bool // it is Unavailable because a recovery pauses restores
 }
@@ -48,84 +61,105 @@ type LoadedWatermark struct {
 type readOutcome int
 
 const (
-	readWaiting readOutcome = iota
-	readComplete
-	readLost         // every member responded, and none has the watermark's write
-	readNeedsArbiter // further responses cannot complete it
+	readWaiting      readOutcome = iota // it needs more responses
+	readComplete                        // it includes every confirmed write
+	readLost                            // every member responded, and the watermark is unreached or damaged
+	readNeedsArbiter                    // further responses cannot complete it
 )
 
-// outcome combines the responses to d with its watermark.
-func (r *Replica) outcome(d *pendingRead) readOutcome {
-	watermark := d.watermark
-	quorum := r.isComplete(d)
-	view := checkpoints.NewView(d.key, r.state(d))
-	switch {
-	case !r.member:
-	case !r.cfg.rules.On(rules.ReadWatermark), watermark == nil:
+// outcome combines the responses to a read with its watermark.
+func (r *Replica) outcome(read *pendingRead) readOutcome {
+	if !r.member {
+		return readWaiting
+	}
+
+	watermark := read.watermark
+	quorum := r.hasQuorum(read)
+
+	// Without an arbiter, the members' responses are all there is.
+	if watermark == nil || !r.cfg.rules.On(rules.ReadWatermark) {
 		if quorum {
 			return readComplete
 		}
-	case watermark.Unavailable:
+		return readWaiting
+	}
+
+	// A quorum cannot stand in for the watermark, because members that have lost their disks cannot
+	// tell what they had. The read still collects the responses that it can get.
+	if watermark.Unavailable {
 		if quorum && !r.cfg.rules.On(rules.ReadArbiter) {
 			return readComplete
 		}
-		if r.connectedResponded(d) { // members that have lost their disks cannot tell what they had
+		if r.connectedResponded(read) {
 			return readNeedsArbiter
 		}
-	case watermark.Damaged || !watermark.reachedBy(view):
-		if r.allCount(d) {
+		return readWaiting
+	}
+
+	// Any one member may have the recorded write, so it is lost only once all have responded.
+	view := checkpoints.NewView(read.key, r.mergedState(read))
+	if watermark.Damaged || !watermark.reachedBy(view) {
+		if r.allCount(read) {
 			return readLost
 		}
-	case quorum:
+		return readWaiting
+	}
+
+	if quorum {
 		return readComplete
-	case !r.durable && r.connectedResponded(d) && (watermark.Exact || watermark.Token == 0 && view.Winner == nil):
-		// While this member has no disk, the watermark proves what too few synced members cannot.
+	}
+
+	// A member without a disk is not synced after a restart, and cannot sync while the other site is
+	// down. The watermark can then prove what too few synced members cannot.
+	neverWritten := watermark.isAbsent() && view.Winner == nil
+	viewIsCurrent := watermark.Exact || neverWritten
+	if !r.durable && viewIsCurrent && r.connectedResponded(read) {
 		return readComplete
 	}
 	return readWaiting
 }
 
-// allCount reports whether every member has given d a response that counts.
-func (r *Replica) allCount(d *pendingRead) bool {
-	return r.countsSelf() && !slices.ContainsFunc(r.sortedPeers, func(p *peer) bool { return !r.counts(d.queryFor(p)) })
+// allCount reports whether this member and the responses of all its peers count toward a read.
+func (r *Replica) allCount(read *pendingRead) bool {
+	uncounted := func(p *peer) bool { return !r.counts(read.queryFor(p)) }
+	return r.countsSelf() && !slices.ContainsFunc(r.sortedPeers, uncounted)
 }
+
+// The extremes of checkpoints.ReadResult.MinToken.
+const (
+	noToken  tokens.Token = 0 // no writer can rely on the read
+	anyToken tokens.Token = 1 // every writer can
+)
 
 // minToken returns checkpoints.ReadResult.MinToken for an incomplete read that found view.
-func (r *Replica) minToken(d *pendingRead, view checkpoints.View) tokens.Token {
-	const anyToken = 1
-	switch watermark := d.watermark; {
-	case !r.cfg.rules.On(rules.ReadMinToken):
+//
+// Writes with the same token are ordered by N, and a writer takes its next N from a read. If that
+// read missed a confirmed write with the writer's token, the new write could rank below it and be
+// ignored. minToken returns the lowest token for which the read has missed no such write.
+func (r *Replica) minToken(read *pendingRead, view checkpoints.View) tokens.Token {
+	if !r.cfg.rules.On(rules.ReadMinToken) {
 		return anyToken
-	case !r.member:
-		return 0
-	case r.allCount(d) && view.Winner != nil: // only the arbiter has the N of a compacted delete
-		return anyToken
-	case watermark == nil, watermark.Unavailable, watermark.Damaged:
-		return 0
-	case watermark.reachedBy(view), r.isComplete(d):
-		// All members had any confirmed write above the watermark, so these responses would include it.
-		return anyToken
-	default:
-		return watermark.Token + 1 // the first confirmed write of each token is recorded
 	}
-}
+	if !r.member {
+		return noToken
+	}
 
-// atOneSite reports whether c may be confirmed by this site alone, and has waited for the other.
-func (r *Replica) atOneSite(c *pendingWrite) bool {
-	connected := slices.ContainsFunc(r.remotePeers(), func(p *peer) bool { return p.connected })
-	if connected && r.now.Before(c.oneSiteAt) {
-		return false
+	// No member has a later write. That is not enough if there is no winner, because only the arbiter
+	// has the N of a compacted delete.
+	if r.allCount(read) && view.Winner != nil {
+		return anyToken
 	}
-	return r.siteSuffices(c.want, func(p *peer) bool { return c.acked[p.ID] })
-}
 
-// siteSuffices reports whether this site has enough copies of a write to confirm it alone. That needs a
-// cluster of exactly two sites, because with more the loss of one does not prevent TwoSites. Two members
-// of the site must have the write, or its only member.
-func (r *Replica) siteSuffices(want peers.Confirmation, hasWrite func(*peer) bool) bool {
-	if want != peers.Auto || len(r.sites()) != 2 {
-		return false
+	watermark := read.watermark
+	if watermark == nil || watermark.Unavailable || watermark.Damaged {
+		return noToken
 	}
-	local := r.sites()[r.cfg.Self.Site]
-	return len(local) == 0 || slices.ContainsFunc(local, hasWrite)
+
+	// All members had any confirmed write above the watermark, so these responses would include it.
+	if watermark.reachedBy(view) || r.hasQuorum(read) {
+		return anyToken
+	}
+
+	// The first confirmed write of each token raises the watermark, so higher tokens have none.
+	return watermark.Token + 1
 }
