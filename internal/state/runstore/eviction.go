@@ -11,62 +11,82 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// keptTimes is the number of scheduled times in each bucket of a frequent job. With typical owners, they fit in
-// three DynamoDB write units.
+// This file keeps the records of a frequent job small. A job's records are spread over registers
+// called buckets, and each start rewrites a whole bucket. If a job ran every second and kept every
+// record until its retention ended, its buckets would fill up.
+//
+// Keys that are scheduled times have an order, so a bucket can evict the earliest ones and remember
+// only the latest time that it has evicted. An earlier time without a record may then have run, and
+// does not start unless an operator clears it (O10).
+
+// keptTimes is the number of scheduled times in each bucket of a frequent job. With typical owners,
+// they fit in three DynamoDB write units.
 const keptTimes = 10
 
-// eviction stands for the records that a bucket has removed before their retention ended (O10). Neither field falls.
+// eviction stands for the records that a bucket has evicted. It is zero if there are none, and
+// neither field ever decreases.
 type eviction struct {
-	Latest int64  `json:"latest"`   // their latest scheduled time, in Unix milliseconds
-	Token  uint64 `json:"t,string"` // higher than their tokens
+	// Latest is their latest scheduled time, in Unix milliseconds.
+	Latest int64 `json:"latest"`
+	// Token is higher than their tokens. A clear of an evicted time puts it into the new record, which
+	// then rejects the delayed requests of the evicted attempt.
+	Token uint64 `json:"t,string"`
 }
 
-// isFrequent reports whether a start of the time at evicts earlier ones. It is false for at most one time in an hour,
-// and for all times of an hourly or daily job.
+// isFrequent reports whether a start of the time at evicts earlier ones. It is false for at most one
+// time in an hour, and for all times of an hourly or daily job.
 func (h schedules) isFrequent(at time.Time) bool {
-	s := parse(h.expr())
-	if s == nil {
-		return !at.Equal(at.Truncate(time.Hour))
+	schedule := parse(h.expr())
+	if schedule == nil { // only the key can show how often the job runs
+		onTheHour := at.Equal(at.Truncate(time.Hour))
+		return !onTheHour
 	}
 
-	return s.Next(at).Sub(at) < time.Hour
+	return schedule.Next(at).Sub(at) < time.Hour
 }
 
-// evictTimes removes the earliest scheduled times to make room for a start of the time at with the given token.
+// evictTimes removes the earliest scheduled times, to make room for a start of the time at with the
+// given token.
 func (b *bucket) evictTimes(at time.Time, token tokens.Token, enabled rules.Set) {
+	// Only earlier times are evicted, so that a late run of an old time does not evict those that
+	// follow it. A cleared record stays, because evicting it would undo the clear.
 	var candidates []string
 	for _, r := range b.Records {
-		due := toMillis(runs.ScheduledTime(r.Key))
-		earlier := due != 0 && due < toMillis(at) // so a backfill does not evict the times that follow it
+		due := scheduledMillis(r.Key) // 0 if the key is not a time
+		earlier := due != 0 && due < toMillis(at)
 		leaseEnded := r.Token < uint64(token)
 		if earlier && leaseEnded && r.Outcome != runs.Cleared {
 			candidates = append(candidates, r.Key)
 		}
 	}
 
-	if len(candidates) < keptTimes {
+	// The time that is starting counts as one of those that are kept.
+	excess := len(candidates) + 1 - keptTimes
+	if excess <= 0 {
 		return
 	}
 
 	slices.Sort(candidates) // keys sort as their times do
-	last := len(candidates) - keptTimes
+	evicted := candidates[:excess]
 	b.Records = slices.DeleteFunc(b.Records, func(r record) bool {
-		_, found := slices.BinarySearch(candidates[:last+1], r.Key)
+		_, found := slices.BinarySearch(evicted, r.Key)
 		return found
 	})
 
 	if enabled.On(rules.EvictionBlocks) {
-		b.Evicted.Latest = max(b.Evicted.Latest, toMillis(runs.ScheduledTime(candidates[last])))
+		b.Evicted.Latest = max(b.Evicted.Latest, scheduledMillis(evicted[excess-1]))
 	}
 	if enabled.On(rules.EvictionFence) {
 		b.Evicted.Token = max(b.Evicted.Token, uint64(token))
 	}
 }
 
-// evictedRun returns the run for a key without a record if that may have been evicted, and otherwise zero.
+// evictedRun returns the run for a key without a record. It is zero unless the key may have been
+// evicted.
 func (b *bucket) evictedRun(key string) runs.Run {
 	at := runs.ScheduledTime(key)
-	if ms := toMillis(at); ms == 0 || ms > b.Evicted.Latest {
+	isTime := toMillis(at) != 0
+	if !isTime || toMillis(at) > b.Evicted.Latest {
 		return runs.Run{}
 	}
 

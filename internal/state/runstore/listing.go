@@ -19,147 +19,236 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
-// maxVerified limits the records that a listing reads to verify one job's runs. With the root, the resumption, the
-// job and its shard, the recent runs then take at most ten reads.
-const maxVerified = 6
+// This file answers queries about jobs and their runs. A job's records are spread over hundreds of
+// registers, its buckets, so most answers come from the job's summary in the list of jobs.
+//
+// Stored data can mislead in three ways. A summary is a cache that may lag. A holder that crashes
+// leaves a record that says "started". A time that nobody ran has no record at all. A listing
+// therefore verifies unfinished runs against their records and the lease, and derives the missed
+// times from the schedule.
 
-// enterList waits for a place in q. It leaves half of ctx's time for the reads, or under overload every list would
-// time out halfway. After nil, the caller must call q.Leave.
-func (s *Store) enterList(ctx context.Context, q *arbiterqueue.Queue) error {
+const (
+	// maxVerified limits the records that a listing reads to verify one job's runs. With the root, the
+	// resumption, the job and its shard, the recent runs then take at most ten reads.
+	maxVerified = 6
+
+	// verifyTimeout limits the reads that a listing can do without. Its unverified runs are still
+	// useful, for example while no member serves leases.
+	verifyTimeout = time.Second
+)
+
+// enterList waits for a place in queue. It leaves half of ctx's time for the reads, or under overload
+// every listing would time out halfway. After nil, the caller must call queue.Leave.
+func (s *Store) enterList(ctx context.Context, queue *arbiterqueue.Queue) error {
 	ctx, cancel := firstHalf(ctx)
 	defer cancel()
-	if !q.Enter(ctx, s.cfg.Rule(ctx), arbiterqueue.Normal) {
+
+	entered := queue.Enter(ctx, s.cfg.Rule(ctx), arbiterqueue.Normal)
+	if !entered {
 		return errs.Errorf(leases.ErrUnavailable, "limit of %d reached: lists in progress; try again", maxLists)
 	}
 	return nil
 }
 
 // List implements runs.Backend.
-func (s *Store) List(ctx context.Context, req runs.ListRequest) (page runs.Page, err error) {
+func (s *Store) List(ctx context.Context, req runs.ListRequest) (runs.Page, error) {
 	if err := req.Validate(); err != nil {
-		return page, err
+		return runs.Page{}, err
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
 
-	var b bucket
-	var read errgroup.Group
 	if req.Key != "" {
-		read.Go(func() (err error) {
-			b, err = s.load(ctx, req.Lease, bucketOf(req.Key))
-			return err
-		})
+		return s.listKey(ctx, req.Lease, req.Key)
 	}
 
-	c, err := s.loadConditions(ctx, req.Lease)
-	if err := cmp.Or(err, read.Wait()); err != nil {
-		return page, err
+	cond, err := s.loadConditions(ctx, req.Lease)
+	if err != nil {
+		return runs.Page{}, err
 	}
 
-	if req.Key != "" {
-		if r := cmp.Or(b.get(req.Key), c.job.skipped(req.Key)); r.Outcome != "" {
-			page.Runs = []runs.Run{r}
-		}
-	} else {
-		page, err = s.loadPage(ctx, req, c.job)
-	}
+	page, err := s.loadPage(ctx, req, cond.job)
 	if err != nil {
 		return runs.Page{}, err
 	}
 
 	s.verifyRuns(ctx, req.Lease, page.Runs)
-	page.Pause = c.pause
+	page.Pause = cond.pause
+	return page, nil
+}
+
+// listKey returns a page with the run of one key, if it has one.
+func (s *Store) listKey(ctx context.Context, lease, key string) (runs.Page, error) {
+	var b bucket
+	var read errgroup.Group
+	read.Go(func() (err error) {
+		b, err = s.load(ctx, lease, bucketOf(key))
+		return err
+	})
+
+	cond, condErr := s.loadConditions(ctx, lease)
+	bucketErr := read.Wait()
+	if err := cmp.Or(condErr, bucketErr); err != nil {
+		return runs.Page{}, err
+	}
+
+	page := runs.Page{Pause: cond.pause}
+	stored := b.get(key)
+	run := cmp.Or(stored, cond.job.skipped(key))
+	if run.Outcome == noRecord {
+		return page, nil
+	}
+	page.Runs = []runs.Run{run}
+
+	// The bucket was just read, so an outcome from it is current. But a started attempt may have lost
+	// its lease, and a time that seems skipped may have started between the two reads.
+	if stored.Outcome == runs.Started || stored.Outcome == noRecord {
+		s.verifyRuns(ctx, lease, page.Runs)
+	}
 	return page, nil
 }
 
 // loadPage uses the job's summary if that has the whole page, and otherwise reads all records.
 func (s *Store) loadPage(ctx context.Context, req runs.ListRequest, j job) (runs.Page, error) {
 	now := s.now()
-	oldest := now.Add(-s.cfg.Retention)
-	newest := now
-	if req.After == "" && req.Limit <= runs.MaxRecent {
-		shard, err := s.loadShard(ctx, shardOf(req.Lease))
-		if err != nil || !j.exists() {
-			return runs.Page{}, err
-		}
-		e := shard.summary(req.Lease, job{})
-		all := j.addMissed(runsOf(e.Recent), now, toTime(max(e.Trimmed, toMillis(oldest))), now, req.Limit+1)
-		if e.Trimmed == 0 || len(all) >= req.Limit {
-			return pageOf(all, req, e.Trimmed != 0), nil
-		}
+
+	mayFitSummary := req.After == "" && req.Limit <= runs.MaxRecent
+	if !mayFitSummary {
+		return s.pageFromBuckets(ctx, req, j, now)
 	}
+
+	shard, err := s.loadShard(ctx, shardOf(req.Lease))
+	if err != nil {
+		return runs.Page{}, err
+	}
+	if !j.exists() {
+		return runs.Page{}, nil
+	}
+
+	// An older time may have run, although the summary lacks it or its record has expired.
+	entry := shard.summary(req.Lease, job{})
+	oldest := toTime(max(entry.Trimmed, toMillis(now.Add(-s.cfg.Retention))))
+
+	// One run more than the page holds shows that there is another page.
+	all := j.addMissed(runsOf(entry.Recent), now, oldest, now, req.Limit+1)
+
+	partial := entry.Trimmed != 0
+	if partial && len(all) < req.Limit {
+		return s.pageFromBuckets(ctx, req, j, now)
+	}
+	return pageOf(all, req, partial), nil
+}
+
+// pageFromBuckets reads all of a job's records, and selects a page.
+func (s *Store) pageFromBuckets(ctx context.Context, req runs.ListRequest, j job, now time.Time) (runs.Page, error) {
 	if err := s.enterList(ctx, s.runLists); err != nil {
 		return runs.Page{}, err
 	}
 	defer s.runLists.Leave()
-	var found [buckets][]record
+
+	var records [buckets][]record
 	var evicted [buckets]int64
-	if err := forEach(ctx, buckets, func(ctx context.Context, i int) error {
+	err := forEach(ctx, buckets, func(ctx context.Context, i int) error {
 		b, err := s.load(ctx, req.Lease, i)
-		found[i] = b.Records
+		records[i] = b.Records
 		evicted[i] = b.Evicted.Latest
 		return err
-	}); err != nil {
+	})
+	if err != nil {
 		return runs.Page{}, err
 	}
-	if latest := toTime(slices.Max(evicted[:])); latest.After(oldest) {
-		oldest = latest // an earlier time without a record may have run
+
+	// A time without a record is not known to be missed if that may have expired or been evicted.
+	oldest := now.Add(-s.cfg.Retention)
+	if lastEvicted := toTime(slices.Max(evicted[:])); lastEvicted.After(oldest) {
+		oldest = lastEvicted
 	}
-	if start, _, ok := strings.Cut(req.After, "/"); ok {
-		ms, _ := strconv.ParseInt(start, 10, 64)
-		newest = time.UnixMilli(max(ms, 1))
+
+	newest := now
+	if at, ok := cursorTime(req.After); ok {
+		newest = at
 	}
-	// One more than the page shows that there is another, and one may be the previous page's last.
-	return pageOf(j.addMissed(runsOf(slices.Concat(found[:]...)), now, oldest, newest, req.Limit+2), req, false), nil
+
+	// Ask for two times more than the page holds. One may be the previous page's last, and the other
+	// shows that there is another page.
+	all := runsOf(slices.Concat(records[:]...))
+	all = j.addMissed(all, now, oldest, newest, req.Limit+2)
+	return pageOf(all, req, false), nil
 }
 
 // pageOf selects a page. If partial is set, all fills the page but lacks earlier runs.
 func pageOf(all []runs.Run, req runs.ListRequest, partial bool) runs.Page {
-	all = slices.DeleteFunc(all, func(r runs.Run) bool { return req.After != "" && cursor(r) >= req.After })
-	slices.SortFunc(all, latestStartFirst)
-	if partial || len(all) > req.Limit {
-		return runs.Page{Runs: slices.Clone(all[:req.Limit]), Next: cursor(all[req.Limit-1])}
+	if req.After != "" {
+		all = slices.DeleteFunc(all, func(run runs.Run) bool { return cursor(run) >= req.After })
 	}
-	return runs.Page{Runs: all}
+	slices.SortFunc(all, latestStartFirst)
+
+	hasMore := partial || len(all) > req.Limit
+	if !hasMore {
+		return runs.Page{Runs: all}
+	}
+	return runs.Page{Runs: slices.Clone(all[:req.Limit]), Next: cursor(all[req.Limit-1])}
 }
 
-// cursor returns a string that sorts as r does.
-func cursor(r runs.Run) string { return fmt.Sprintf("%015d/%s", r.StartedAt.UnixMilli(), r.Key) }
+// cursor returns the position of a run for paging. Cursors sort by start time, and then by key.
+func cursor(run runs.Run) string { return fmt.Sprintf("%015d/%s", run.StartedAt.UnixMilli(), run.Key) }
 
-// verifyRuns replaces the first runs that are not completed with their records, and shows those that have lost their
-// lease as interrupted. It reads the lease first, because a run may end normally meanwhile. It ignores errors.
-func (s *Store) verifyRuns(ctx context.Context, lease string, all []runs.Run) {
-	var holder *leases.State // nil if unknown
-	if slices.ContainsFunc(all, func(r runs.Run) bool { return r.Outcome == runs.Started }) {
-		short, cancel := context.WithTimeout(ctx, time.Second) // the records are useful without a serving node
-		defer cancel()
-		if state, err := s.state(short, lease); err == nil {
-			holder = &state
-		}
+// cursorTime returns the start time in a cursor, or false if there is no cursor.
+func cursorTime(position string) (time.Time, bool) {
+	start, _, ok := strings.Cut(position, "/")
+	if !ok {
+		return time.Time{}, false
 	}
 
-	var open []*runs.Run
-	for i, r := range all {
-		if r.Outcome != runs.Completed && (holder == nil || !holder.HeldWith(r.Token)) {
-			open = append(open, &all[i])
+	// A malformed time counts as the earliest. That is 1, because a stored time of 0 means none.
+	ms, _ := strconv.ParseInt(start, 10, 64)
+	return time.UnixMilli(max(ms, 1)), true
+}
+
+// verifyRuns corrects unfinished runs in place. It replaces the first maxVerified with their records,
+// and shows those that have lost their lease as interrupted. It leaves what it cannot verify.
+func (s *Store) verifyRuns(ctx context.Context, lease string, all []runs.Run) {
+	// Read the lease before the records. In the other order, an attempt that completed and released
+	// its lease between the two reads would seem interrupted.
+	var holder leases.State
+	holderKnown := false
+	if slices.ContainsFunc(all, func(run runs.Run) bool { return run.Outcome == runs.Started }) {
+		short, cancel := context.WithTimeout(ctx, verifyTimeout)
+		defer cancel()
+
+		var err error
+		holder, err = s.leaseState(short, lease)
+		holderKnown = err == nil
+	}
+
+	var doubtful []*runs.Run
+	for i, run := range all {
+		holdsLease := holderKnown && holder.HeldWith(run.Token)
+		if run.Outcome != runs.Completed && !holdsLease {
+			doubtful = append(doubtful, &all[i])
 		}
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	_ = forEach(ctx, len(open), func(ctx context.Context, i int) error {
-		r := open[i]
-		listed := *open[i]
+
+	_ = forEach(ctx, len(doubtful), func(ctx context.Context, i int) error {
+		run := doubtful[i]
+		listed := *run
+
 		if i < maxVerified {
-			b, err := s.readBucket(ctx, lease, bucketOf(r.Key))
+			b, err := s.readBucket(ctx, lease, bucketOf(run.Key))
 			if err != nil {
-				return nil
+				return nil // an error would cancel the other reads
 			}
-			*r = cmp.Or(b.get(r.Key), *r)
+			*run = cmp.Or(b.get(run.Key), listed)
 		}
-		if r.Token == listed.Token && (holder != nil || listed.Outcome == runs.Interrupted) {
-			*r = ended(*r)
+
+		// This says nothing about a record with another token, which may be that of a new holder.
+		leaseEnded := holderKnown || listed.Outcome == runs.Interrupted
+		if leaseEnded && run.Token == listed.Token {
+			*run = ended(*run)
 		}
 		return nil
 	})
@@ -169,6 +258,7 @@ func (s *Store) verifyRuns(ctx context.Context, lease string, all []runs.Run) {
 func (s *Store) Jobs(ctx context.Context, prefix string) (runs.JobList, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	var live schedulerList
 	var read errgroup.Group
 	read.Go(func() (err error) {
@@ -176,54 +266,76 @@ func (s *Store) Jobs(ctx context.Context, prefix string) (runs.JobList, error) {
 		return err
 	})
 
-	all, pause, err := s.loadJobs(ctx, prefix)
-	if err := cmp.Or(err, read.Wait()); err != nil {
+	entries, pause, jobsErr := s.loadJobs(ctx, prefix)
+	schedulersErr := read.Wait()
+	if err := cmp.Or(jobsErr, schedulersErr); err != nil {
 		return runs.JobList{}, err
 	}
-	return runs.JobList{Jobs: s.viewJobs(all, live, s.now()), Pause: pause, Unscheduled: live.unscheduled()}, nil
+
+	return runs.JobList{
+		Jobs:        s.viewJobs(entries, live, s.now()),
+		Pause:       pause,
+		Unscheduled: live.unscheduled(),
+	}, nil
 }
 
 // GetJob implements runs.Backend.
-func (s *Store) GetJob(ctx context.Context, lease string) (d runs.JobDetails, _ error) {
+func (s *Store) GetJob(ctx context.Context, lease string) (runs.JobDetails, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	c, e, err := s.loadKnown(ctx, lease)
+
+	cond, entry, err := s.loadKnown(ctx, lease)
 	if err != nil {
-		return d, err
+		return runs.JobDetails{}, err
 	}
 
 	var verify sync.WaitGroup
-	verify.Go(func() { s.verifySummary(ctx, lease, e) })
-	live, err := s.loadSchedulers(ctx)
-	last, lastErr := s.loadFailure(ctx, lease)
+	verify.Go(func() { s.verifySummary(ctx, lease, entry) })
+	live, schedulersErr := s.loadSchedulers(ctx)
+	last, failureErr := s.loadFailure(ctx, lease)
 	verify.Wait()
-	d.Job = s.viewJobs(map[string]*summary{lease: e}, live, s.now())[0]
-	d.LastFailure = last.Failure
-	d.Pause = c.pause
-	d.Triggers = c.job.Triggers
-	for _, r := range d.Recent { // a crash leaves no explanation
-		if (r.Outcome == runs.Failed || r.Outcome == runs.Interrupted) && r.Token > d.LastFailure.Run.Token {
-			d.LastFailure = runs.Failure{Run: r}
+	if err := cmp.Or(schedulersErr, failureErr); err != nil {
+		return runs.JobDetails{}, err
+	}
+
+	details := runs.JobDetails{
+		Job:         s.viewJobs(map[string]*summary{lease: entry}, live, s.now())[0],
+		Triggers:    cond.job.Triggers,
+		LastFailure: last.Failure,
+	}
+	details.Pause = cond.pause // this includes a pause of all jobs
+
+	// A holder that crashes stores no explanation, so a recent run may be the later failure.
+	for _, run := range details.Recent {
+		unsuccessful := run.Outcome == runs.Failed || run.Outcome == runs.Interrupted
+		if unsuccessful && run.Token > details.LastFailure.Run.Token {
+			details.LastFailure = runs.Failure{Run: run}
 		}
 	}
-	if schedule := parse(d.Schedule); schedule != nil {
-		second := schedule.Next(d.NextDue)
-		d.Next = []time.Time{d.NextDue, second, schedule.Next(second)}
+
+	if schedule := parse(details.Schedule); schedule != nil {
+		second := schedule.Next(details.NextDue)
+		details.Next = []time.Time{details.NextDue, second, schedule.Next(second)}
 	}
-	return d, cmp.Or(err, lastErr)
+	return details, nil
 }
 
-func (s *Store) viewJobs(all map[string]*summary, live schedulerList, now time.Time) (views []runs.Job) {
-	schedulersOf := live.index()
+// viewJobs combines the jobs' summaries with their live schedulers. The result is sorted by name.
+func (s *Store) viewJobs(entries map[string]*summary, live schedulerList, now time.Time) []runs.Job {
+	index := live.index()
 	memberSites := s.memberSites()
-	for _, name := range slices.Sorted(maps.Keys(all)) {
-		v := all[name].view(name, now)
-		schedulers := schedulersOf(name)
-		v.Sites = all[name].sites(schedulers, now)
-		v.SchedulersDiffer = differ(schedulers)
-		v.MissingSites = all[name].missingSites(v.Sites, memberSites)
-		v.Warnings = append(v.Warnings, all[name].disagreement(name, now)...)
-		views = append(views, v)
+
+	var views []runs.Job
+	for _, name := range slices.Sorted(maps.Keys(entries)) {
+		entry := entries[name]
+		schedulers := index.schedulersOf(name)
+
+		view := entry.view(name, now)
+		view.Sites = entry.sites(schedulers, now)
+		view.SchedulersDiffer = definitionsDiffer(schedulers)
+		view.MissingSites = entry.missingSites(view.Sites, memberSites)
+		view.Warnings = append(view.Warnings, entry.disagreement(name, now)...)
+		views = append(views, view)
 	}
 	return views
 }
@@ -234,53 +346,58 @@ func (s *Store) loadJobs(ctx context.Context, prefix string) (map[string]*summar
 		return nil, runs.Pause{}, err
 	}
 
-	var shards [jobShards]jobShard
+	// This read also fails if the arbiter was wiped, which would otherwise look like an empty list.
 	var resumed resumption
-	var root errgroup.Group // it also tells a wiped table from one without jobs
-	root.Go(func() (err error) {
+	var read errgroup.Group
+	read.Go(func() (err error) {
 		resumed, err = s.loadResumption(ctx)
 		return err
 	})
 
-	err := cmp.Or(forEach(ctx, jobShards, func(ctx context.Context, i int) (err error) {
+	var shards [jobShards]jobShard
+	shardsErr := forEach(ctx, jobShards, func(ctx context.Context, i int) (err error) {
 		shards[i], err = s.loadShard(ctx, i)
 		return err
-	}), root.Wait())
-
+	})
+	resumptionErr := read.Wait()
 	s.jobLists.Leave()
-	if err != nil {
+	if err := cmp.Or(shardsErr, resumptionErr); err != nil {
 		return nil, runs.Pause{}, err
 	}
 
-	all := map[string]*summary{}
+	entries := map[string]*summary{}
 	for _, shard := range shards {
-		maps.Copy(all, shard.Jobs)
+		maps.Copy(entries, shard.Jobs)
 	}
+	maps.DeleteFunc(entries, func(name string, _ *summary) bool { return !strings.HasPrefix(name, prefix) })
 
-	maps.DeleteFunc(all, func(name string, _ *summary) bool { return !strings.HasPrefix(name, prefix) })
-
-	ctx, cancel := context.WithTimeout(ctx, time.Second) // the summaries are useful as they are
+	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 	defer cancel()
-	names := slices.Collect(maps.Keys(all))
-	return all, resumed.pause(), forEach(ctx, len(names), func(ctx context.Context, i int) error {
-		s.verifySummary(ctx, names[i], all[names[i]])
+
+	names := slices.Collect(maps.Keys(entries))
+	err := forEach(ctx, len(names), func(ctx context.Context, i int) error {
+		s.verifySummary(ctx, names[i], entries[names[i]])
 		return nil
 	})
+	return entries, resumed.pause(), err
 }
 
-// verifySummary checks a job's running and overdue keys against their records. It stores any correction, so that
-// later listings need not read them again.
-func (s *Store) verifySummary(ctx context.Context, lease string, e *summary) {
-	listed := slices.DeleteFunc(runsOf(e.Recent), func(r runs.Run) bool { return r.Outcome != runs.Started })
-	if late := runs.MissedRun(e.overdue(s.now())); !late.StartedAt.IsZero() {
-		listed = append(listed, cmp.Or(findRun(e.Recent, late.Key), late))
+// verifySummary checks a job's running and overdue keys against their records. It stores any
+// correction, so that later listings need not read them again.
+func (s *Store) verifySummary(ctx context.Context, lease string, entry *summary) {
+	listed := slices.DeleteFunc(runsOf(entry.Recent), func(run runs.Run) bool { return run.Outcome != runs.Started })
+	if at := entry.overdue(s.now()); !at.IsZero() {
+		missed := runs.MissedRun(at)
+		listed = append(listed, cmp.Or(findRun(entry.Recent, missed.Key), missed))
 	}
+
 	verified := slices.Clone(head(listed, maxVerified))
 	s.verifyRuns(ctx, lease, verified)
-	for i, r := range verified {
-		if r != listed[i] {
-			e.add(r)
-			_ = s.updateList(ctx, listChange{lease: lease, run: r, ifListed: true})
+
+	for i, run := range verified {
+		if run != listed[i] {
+			entry.add(run)
+			_ = s.updateList(ctx, listChange{lease: lease, run: run, ifListed: true})
 		}
 	}
 }

@@ -3,7 +3,6 @@ package runstore
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -16,42 +15,71 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
-// Recovery is a recovery of the arbiter, which pauses all jobs (O5). The zero value means that there was none.
+// This file has the three kinds of pause, each of which keeps keys from starting:
+//
+//   - A recovery of the arbiter pauses all jobs, because it may have lost the records that say which
+//     keys are completed (O5).
+//   - A fault pauses one job: a register of the job is damaged, or a result has asked for it (O5).
+//   - An operator pauses one job manually. The scheduled times in that pause are skipped (O7).
+//
+// Resume ends each of them. Only a manual pause can also end by itself.
+
+const (
+	resumptionKey = "runs/resumed"
+
+	// maxManualPauses limits the past pauses whose times stay skipped.
+	maxManualPauses = 16
+)
+
+// inEffect reports whether p is a pause, and not the zero value that lets keys start.
+func inEffect(p runs.Pause) bool { return p.Reason != "" }
+
+// Recovery is a recovery of the arbiter, which pauses all jobs (O5). The zero value means that there
+// was none.
 type Recovery struct {
-	Epoch uint32
-	AtMs  int64 // Unix milliseconds
+	Epoch uint32 // identifies the recovery
+	AtMs  int64  // Unix milliseconds
 }
 
-// resumption is the content of the register that ends such a pause.
+// resumption is the content of the register that ends the pause of all jobs. It names the recovery
+// that an operator has acknowledged, so the next recovery pauses them again without writing it.
 type resumption struct {
 	register
-	Epoch uint32 `json:"epoch"`
+	Epoch uint32 `json:"epoch"` // of that recovery, or 0 if there is none
 
-	recovery Recovery // the last one
+	recovery Recovery // the last one, from Config.Recovery
 }
-
-const resumptionKey = "runs/resumed"
 
 // Paused reports whether the recovery in the given epoch still pauses all jobs.
 func Paused(ctx context.Context, store arbiter.Store, epoch uint32) (bool, error) {
 	s := New(ctx, Config{Arbiter: func() (arbiter.Store, error) { return store, nil }})
-	var r resumption
-	err := s.read(ctx, resumptionKey, &r.register, &r)
-	return r.Epoch != epoch, err
+
+	var resumed resumption
+	err := s.read(ctx, resumptionKey, &resumed.register, &resumed)
+	return resumed.Epoch != epoch, err
 }
 
-func (s *Store) loadResumption(ctx context.Context) (r resumption, err error) {
+// loadResumption finds the last recovery. It reads the register only if there has been one.
+func (s *Store) loadResumption(ctx context.Context) (resumption, error) {
 	if _, err := s.cfg.Arbiter(); err != nil {
-		return r, err
+		return resumption{}, err
 	}
-	if r.recovery, err = s.cfg.Recovery(ctx); err != nil {
-		return r, unreachable(err)
-	} else if r.recovery.Epoch != 0 {
-		err = s.read(ctx, resumptionKey, &r.register, &r)
+
+	recovery, err := s.cfg.Recovery(ctx)
+	if err != nil {
+		return resumption{}, unreachable(err)
 	}
-	return r, err
+
+	resumed := resumption{recovery: recovery}
+	if recovery.Epoch == 0 {
+		return resumed, nil
+	}
+
+	err = s.read(ctx, resumptionKey, &resumed.register, &resumed)
+	return resumed, err
 }
 
+// pause returns the pause of all jobs, or zero.
 func (r resumption) pause() runs.Pause {
 	if r.Epoch == r.recovery.Epoch {
 		return runs.Pause{}
@@ -67,37 +95,78 @@ func (j *jobState) pause(lease string, now time.Time) runs.Pause {
 	return runs.Pause{Lease: lease, Reason: j.PauseReason, Since: toTime(j.PausedAt)}
 }
 
-// maxManualPauses limits the past pauses whose times stay skipped.
-const maxManualPauses = 16
+// pauseForFault pauses the job until an operator resumes it. It keeps the reason of an earlier fault.
+func (j *jobState) pauseForFault(reason string, now time.Time) {
+	if j.PauseReason != "" {
+		return
+	}
+
+	j.PauseReason = truncate(reason, runs.MaxReason)
+	j.PausedAt = toMillis(now)
+}
+
+// pauseForDamage pauses a job whose bucket of records is damaged. It returns the error for the
+// request that found the damage, which is never nil.
+func (s *Store) pauseForDamage(ctx context.Context, b bucket, index int) error {
+	j, err := s.changeAndList(ctx, b.Lease, func(j *job) {
+		j.pauseForFault(fmt.Sprintf("its run records in register %s are damaged", b.key), s.now())
+		if !slices.Contains(j.Damaged, index) {
+			j.Damaged = append(j.Damaged, index)
+			j.LostAt = toMillis(s.now())
+		}
+	})
+	if err != nil {
+		return err
+	}
+
+	return j.pause(b.Lease, s.now()).Err()
+}
 
 // manualPause skips the scheduled times after From, and up to Until. Both are in Unix milliseconds.
+// A job keeps it after its end, so that a scheduler that catches up does not run those times.
 type manualPause struct {
-	From   int64  `json:"from"`
-	Until  int64  `json:"until,omitempty"`  // 0 until a resume
-	Reason string `json:"reason,omitempty"` // empty after a resume, which thus does not depend on the members' clocks
+	From  int64 `json:"from"`
+	Until int64 `json:"until,omitempty"` // 0 if it lasts until a resume
+	// Reason is emptied by a resume. That ends the pause even at a member whose clock is before Until.
+	Reason string `json:"reason,omitempty"`
 }
 
+// covers reports whether the pause skips the scheduled time at.
 func (p manualPause) covers(at time.Time) bool {
-	return toMillis(at) > p.From && (p.Until == 0 || toMillis(at) <= p.Until)
+	beforeEnd := p.Until == 0 || toMillis(at) <= p.Until
+	return toMillis(at) > p.From && beforeEnd
 }
 
+func (p manualPause) hasEnded(now time.Time) bool {
+	resumed := p.Reason == ""
+	expired := p.Until != 0 && toMillis(now) >= p.Until
+	return resumed || expired
+}
+
+// isManuallyPaused reports whether j.Pauses[0] is in effect. The earlier pauses have all ended.
+func (j *jobState) isManuallyPaused(now time.Time) bool {
+	return len(j.Pauses) > 0 && !j.Pauses[0].hasEnded(now)
+}
+
+// manualPause returns the manual pause that is in effect, or zero.
 func (j *jobState) manualPause(lease string, now time.Time) runs.Pause {
-	for _, p := range head(j.Pauses, 1) {
-		if p.Reason != "" && (p.Until == 0 || toMillis(now) < p.Until) {
-			return runs.Pause{
-				Lease: lease, Reason: p.Reason, Manual: true, Since: toTime(p.From), Until: toTime(p.Until),
-			}
-		}
+	if !j.isManuallyPaused(now) {
+		return runs.Pause{}
 	}
-	return runs.Pause{}
+
+	p := j.Pauses[0]
+	return runs.Pause{Lease: lease, Reason: p.Reason, Manual: true, Since: toTime(p.From), Until: toTime(p.Until)}
 }
 
-// skipped returns the run for a key without a record if that is a time in a manual pause, and otherwise zero.
+// skipped returns the run for a key without a record. It is zero unless the key is a scheduled time
+// in a manual pause.
 func (j *jobState) skipped(key string) runs.Run {
 	at := runs.ScheduledTime(key)
-	if j.expr() == "" || !slices.ContainsFunc(j.Pauses, func(p manualPause) bool { return p.covers(at) }) {
+	covered := slices.ContainsFunc(j.Pauses, func(p manualPause) bool { return p.covers(at) })
+	if !j.hasSchedule() || !covered {
 		return runs.Run{}
 	}
+
 	return runs.Run{Key: key, Outcome: runs.Skipped, StartedAt: at}
 }
 
@@ -109,67 +178,87 @@ func (s *Store) Pause(ctx context.Context, lease string, d time.Duration, reason
 
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
+
 	if _, _, err := s.loadKnown(ctx, lease); err != nil {
 		return runs.Pause{}, err
 	}
 
 	now := s.now()
-	j, err := s.changeAndList(ctx, lease, func(j *job) {
-		p := manualPause{From: toMillis(now), Reason: cmp.Or(truncate(reason, runs.MaxReason), "no reason was given")}
-		if d > 0 {
-			p.Until = toMillis(now.Add(d))
-		}
-		if j.manualPause(lease, now).Manual {
-			p.From = j.Pauses[0].From
-			j.Pauses = j.Pauses[1:]
-		} else if len(j.Pauses) > 0 {
-			j.Pauses[0].Reason = ""
-		}
-		if len(j.Pauses) >= maxManualPauses { // a pause for each deploy must not evict one that skipped a time
-			j.Pauses = slices.DeleteFunc(j.Pauses, func(p manualPause) bool {
-				return len(j.between(toTime(p.From), toTime(p.Until), 1)) == 0
-			})
-		}
-		j.Pauses = head(slices.Insert(j.Pauses, 0, p), maxManualPauses)
-	})
+	added := manualPause{From: toMillis(now), Reason: cmp.Or(truncate(reason, runs.MaxReason), "no reason was given")}
+	if d > 0 {
+		added.Until = toMillis(now.Add(d))
+	}
+
+	j, err := s.changeAndList(ctx, lease, func(j *job) { j.addManualPause(added, now) })
 	return j.manualPause(lease, now), err
 }
 
-// setPause keeps an earlier pause.
-func (j *jobState) setPause(reason string, now time.Time) {
-	if j.PauseReason == "" {
-		j.PauseReason, j.PausedAt = truncate(reason, runs.MaxReason), toMillis(now)
+// addManualPause begins a pause, or replaces the end and the reason of the one that is in effect.
+func (j *jobState) addManualPause(added manualPause, now time.Time) {
+	switch {
+	case j.isManuallyPaused(now):
+		added.From = j.Pauses[0].From
+		j.Pauses = j.Pauses[1:]
+	case len(j.Pauses) > 0:
+		j.Pauses[0].Reason = "" // it has ended, so only its interval is needed
 	}
+
+	// Make room by dropping the pauses that skipped nothing. Otherwise a short pause for each deploy
+	// would push out one that did skip a time.
+	if len(j.Pauses) >= maxManualPauses {
+		j.Pauses = slices.DeleteFunc(j.Pauses, func(p manualPause) bool {
+			return len(j.between(toTime(p.From), toTime(p.Until), 1)) == 0
+		})
+	}
+
+	j.Pauses = head(slices.Insert(j.Pauses, 0, added), maxManualPauses)
 }
 
 // conditions is what a start depends on, apart from its key's record.
 type conditions struct {
 	job    job
-	pause  runs.Pause // of all jobs, or else of this one
-	lostAt int64      // when records may last have been lost, in Unix milliseconds
+	pause  runs.Pause // of all jobs, or else of this one, or zero
+	lostAt int64      // when records may last have been lost, in Unix milliseconds; 0 if never
 }
 
-func (s *Store) loadConditions(ctx context.Context, lease string) (c conditions, err error) {
-	var read errgroup.Group // slow stores leave a start little time
+// loadConditions makes its reads concurrently, because slow stores leave a start little time.
+func (s *Store) loadConditions(ctx context.Context, lease string) (conditions, error) {
+	var j job
+	var read errgroup.Group
 	read.Go(func() (err error) {
-		c.job, err = s.loadJob(ctx, lease)
+		j, err = s.loadJob(ctx, lease)
 		return err
 	})
-	r, err := s.loadResumption(ctx)
-	err = cmp.Or(read.Wait(), err)
-	c.pause, c.lostAt = cmp.Or(r.pause(), c.job.pause(lease, s.now())), max(r.recovery.AtMs, c.job.LostAt)
-	return c, err
+
+	resumed, resumptionErr := s.loadResumption(ctx)
+	jobErr := read.Wait()
+	if err := cmp.Or(jobErr, resumptionErr); err != nil {
+		return conditions{}, err
+	}
+
+	return conditions{
+		job:    j,
+		pause:  cmp.Or(resumed.pause(), j.pause(lease, s.now())),
+		lostAt: max(resumed.recovery.AtMs, j.LostAt),
+	}, nil
 }
 
-// needsClear reports whether key is a scheduled time that may have completed before a loss of records, so that a
-// scheduler that catches up would repeat it. r is its record.
-func (c conditions) needsClear(key string, r runs.Run) bool {
-	at := toMillis(runs.ScheduledTime(key))
-	allowed := r.StartedAt
-	if r.Outcome == runs.Cleared {
-		allowed = r.FinishedAt
+func (c conditions) isPaused() bool { return inEffect(c.pause) }
+
+// needsClear reports whether key is a scheduled time that may have completed before a loss of
+// records. A scheduler that catches up would repeat it, so it starts only after an operator has
+// cleared it (O5). stored is the key's record, or zero.
+func (c conditions) needsClear(key string, stored runs.Run) bool {
+	at := scheduledMillis(key)
+	dueBeforeLoss := at != 0 && at <= c.lostAt
+
+	// A clear since the loss allows the key. So does a start, which needed such a clear itself.
+	allowedAt := stored.StartedAt
+	if stored.Outcome == runs.Cleared {
+		allowedAt = stored.FinishedAt
 	}
-	return at != 0 && at <= c.lostAt && toMillis(allowed) < c.lostAt
+
+	return dueBeforeLoss && toMillis(allowedAt) < c.lostAt
 }
 
 func errNeedsClear(lease, key string) error {
@@ -177,74 +266,96 @@ func errNeedsClear(lease, key string) error {
 		"if it is not, run coordd job clear %q %[1]s", key, lease)
 }
 
-// pauseForDamage pauses a job whose bucket is damaged, and returns the error for the request that found it.
-func (s *Store) pauseForDamage(ctx context.Context, b bucket, index int) error {
-	j, err := s.changeAndList(ctx, b.Lease, func(j *job) {
-		j.setPause(fmt.Sprintf("its run records in register %s are damaged", b.key), s.now())
-		if !slices.Contains(j.Damaged, index) {
-			j.Damaged, j.LostAt = append(j.Damaged, index), toMillis(s.now())
-		}
-	})
-	return cmp.Or(err, j.pause(b.Lease, s.now()).Err())
-}
-
 // Resume implements runs.Backend.
-func (s *Store) Resume(ctx context.Context, lease string) (ended runs.Pause, _ error) {
-	if err := leases.ValidateName(lease); err != nil && lease != "" {
-		return ended, err
+func (s *Store) Resume(ctx context.Context, lease string) (runs.Pause, error) {
+	if lease != "" {
+		if err := leases.ValidateName(lease); err != nil {
+			return runs.Pause{}, err
+		}
 	}
 
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
+
 	for {
-		r, err := s.loadResumption(ctx)
-		switch ended = r.pause(); {
-		case err != nil:
-		case ended.Reason != "" && lease != "":
-			err = errs.Errorf(leases.ErrInvalid, "all jobs are paused; run coordd job resume without a name first")
-		case ended.Reason != "":
-			r.Epoch = r.recovery.Epoch
-			err = r.write(ctx, encode(r))
-		case lease != "":
-			ended, err = s.resumeJob(ctx, lease)
-		}
-		if !errors.Is(err, arbiter.ErrConflict) {
-			return ended, err
+		pause, err := s.tryResume(ctx, lease)
+		if !isConflict(err) {
+			return pause, err
 		}
 	}
 }
 
-// resumeJob is one try of Resume for a job. It may return arbiter.ErrConflict.
+// tryResume ends the pause of one job, or that of all jobs if lease is empty. It returns that pause.
+// It may return arbiter.ErrConflict.
+func (s *Store) tryResume(ctx context.Context, lease string) (runs.Pause, error) {
+	resumed, err := s.loadResumption(ctx)
+	if err != nil {
+		return runs.Pause{}, err
+	}
+	pauseOfAll := resumed.pause()
+
+	if lease != "" {
+		if inEffect(pauseOfAll) {
+			return pauseOfAll, errs.Errorf(leases.ErrInvalid,
+				"all jobs are paused; run coordd job resume without a name first")
+		}
+		return s.resumeJob(ctx, lease)
+	}
+
+	if !inEffect(pauseOfAll) {
+		return runs.Pause{}, nil
+	}
+	resumed.Epoch = resumed.recovery.Epoch
+	return pauseOfAll, resumed.write(ctx, encode(resumed))
+}
+
+// resumeJob is tryResume for one job. If that has both kinds of pause, it ends only the manual one
+// and returns the other as an error: a script that pauses for a deploy must not dismiss a fault.
 func (s *Store) resumeJob(ctx context.Context, lease string) (runs.Pause, error) {
 	j, err := s.loadJob(ctx, lease)
-	now := s.now()
-	ended := cmp.Or(j.manualPause(lease, now), j.pause(lease, now))
-	if err != nil || !j.exists() {
-		return ended, cmp.Or(err, errUnknownJob(lease))
+	if err != nil {
+		return runs.Pause{}, err
 	}
-	if ended.Manual { // a script that pauses the job for a deploy must not dismiss a fault
+	if !j.exists() {
+		return runs.Pause{}, errUnknownJob(lease)
+	}
+
+	now := s.now()
+	pause := cmp.Or(j.manualPause(lease, now), j.pause(lease, now))
+
+	if pause.Manual {
 		j.Pauses[0].Until = toMillis(now)
 		j.Pauses[0].Reason = ""
-	} else if err := s.resetDamaged(ctx, lease, j.Damaged); err != nil {
-		return ended, err
 	} else {
+		if err := s.resetDamaged(ctx, lease, j.Damaged); err != nil {
+			return pause, err
+		}
+
 		j.PauseReason = ""
 		j.PausedAt = 0
 		j.Damaged = nil
 	}
-	if err = s.saveJob(ctx, &j); err == nil {
-		_ = s.updateList(ctx, listChange{lease: lease, job: j, ifListed: true})
+
+	if err := s.saveJob(ctx, &j); err != nil {
+		return pause, err
 	}
-	return ended, cmp.Or(err, j.pause(lease, now).Err())
+	_ = s.updateList(ctx, listChange{lease: lease, job: j, ifListed: true}) // it is only a cache
+
+	remaining := j.pause(lease, now)
+	return pause, remaining.Err()
 }
 
-// resetDamaged empties those of the given buckets that are damaged.
+// resetDamaged empties those of the given buckets that are still damaged.
 func (s *Store) resetDamaged(ctx context.Context, lease string, indexes []int) error {
 	return forEach(ctx, len(indexes), func(ctx context.Context, i int) error {
 		b, err := s.readBucket(ctx, lease, indexes[i])
-		if err != nil || !b.damaged {
+		if err != nil {
 			return err
 		}
-		return b.write(ctx, encode(b))
+		if !b.damaged {
+			return nil
+		}
+
+		return b.write(ctx, encode(b)) // readBucket has dropped its content
 	})
 }

@@ -15,30 +15,50 @@ import (
 const (
 	// maxVersions limits a job's past schedules. The times that an earlier one missed are not listed.
 	maxVersions = 16
+
 	// maxFirstAge is the age up to which the first call of a new job runs the time that is due.
 	maxFirstAge = 24 * time.Hour
 )
 
-// schedules is a job's schedule and the earlier ones. The job is due at DueAtChange, and at each time of the current
-// schedule after Since. All times are in Unix milliseconds.
+// schedules is the history of a job's schedule. It says at which times the job is due, and was due.
+//
+// The current cron expression would be enough if nobody edited it. But each scheduled time is a key
+// that runs once, so an edit creates new keys for the same work. If a daily job moves from 02:00 to
+// 04:00 at 03:00, it must not run again that day. A change therefore drops such times, and earlier
+// schedules are kept to tell which past times were missed. docs/reference/schedules.md has the rules.
+//
+// The job is due at DueAtChange, and at each time of the current schedule after Since. All times are
+// in Unix milliseconds, and 0 means none.
 type schedules struct {
-	Versions    []scheduleVersion `json:"schedules,omitempty"` // with the current one first
-	Since       int64             `json:"since,omitempty"`
-	DueAtChange int64             `json:"due_at_change,omitempty"`
-	ChangedAt   int64             `json:"changed,omitempty"`
-	ChangedFrom string            `json:"changed_from,omitempty"`
-	Dropped     []int64           `json:"dropped,omitempty"` // the latest times that changes left out, latest first
+	// Versions has the current schedule first. It is empty if the job has no schedule.
+	Versions []scheduleVersion `json:"schedules,omitempty"`
+	// Since is when the current schedule takes effect. It may be in the future.
+	Since int64 `json:"since,omitempty"`
+	// DueAtChange is the time that was due when the schedule last changed. It may still run.
+	DueAtChange int64 `json:"due_at_change,omitempty"`
+	// ChangedAt is when that change was made.
+	ChangedAt int64 `json:"changed,omitempty"`
+	// ChangedFrom is the expression that it replaced. It is empty after the first schedule.
+	ChangedFrom string `json:"changed_from,omitempty"`
+	// Dropped has the latest times that changes have left out, with the latest first.
+	Dropped []int64 `json:"dropped,omitempty"`
 }
 
-// scheduleVersion is a schedule whose times after From, and up to Until, are listed. Versions overlap while
-// schedulers disagree.
+// scheduleVersion is a schedule that the job has had. Listings show its times after From, and up to
+// Until. Versions overlap while schedulers disagree, because each call sets its caller's schedule.
 type scheduleVersion struct {
 	Expr  string `json:"expr"`
 	From  int64  `json:"from"`
 	Until int64  `json:"until,omitempty"` // 0 for the current one
 }
 
-// expr returns the current schedule, or "".
+// parse returns nil if there is no schedule, or this member lacks its time zone.
+func parse(expr string) *runs.Schedule {
+	schedule, _ := runs.ParseSchedule(expr)
+	return schedule
+}
+
+// expr returns the expression of the current schedule, or "" if there is none.
 func (h schedules) expr() string {
 	if len(h.Versions) == 0 {
 		return ""
@@ -46,125 +66,175 @@ func (h schedules) expr() string {
 	return h.Versions[0].Expr
 }
 
-// set makes the requested schedule the current one. The rules are in docs/reference/schedules.md. A caller that runs
-// a single time may be late for it by up to maxAge.
+func (h schedules) hasSchedule() bool { return h.expr() != "" }
+
+// set makes the requested schedule the current one. A caller that runs a single time, as from a
+// crontab, may be late for that time by up to maxAge.
 func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Duration, enabled rules.Set) {
-	s := req.Schedule
-	old := parse(h.expr())
-	if h.expr() == s.String() {
-		return
-	} else if old != nil && old.Equal(s, now) { // it is only spelled differently
-		h.addVersion(s, now, now)
+	schedule := req.Schedule
+	if h.expr() == schedule.String() {
 		return
 	}
 
+	// Another spelling of the same times is no change.
+	old := parse(h.expr())
+	if old != nil && old.Equal(schedule, now) {
+		h.addVersion(schedule, now, now)
+		return
+	}
+
+	// The new schedule applies from when its caller was started. If that came to run the time that was
+	// then due, and is not too late, the schedule begins just before that time.
 	from := now.Add(-req.Waited)
-	due := s.Due(from)
-	inTime := !req.Continuous && (from.Sub(due) <= maxAge || h.expected(s, due))
-	if inTime || !enabled.On(rules.EditWaits) {
+	due := schedule.Due(from)
+	runsDueTime := false
+	if !req.Continuous {
+		runsDueTime = from.Sub(due) <= maxAge || h.expected(schedule, due)
+	}
+	if runsDueTime || !enabled.On(rules.EditWaits) {
 		from = due.Add(-time.Millisecond)
 	}
 
+	// Find the old schedule's last time, and any new time that would repeat its work. Each stays zero
+	// if there is none.
 	var last, repeat time.Time
 	if old != nil {
 		last = runs.Job{Since: toTime(h.Since), DueAtChange: toTime(h.DueAtChange)}.Due(old, now)
 	}
 	if !last.IsZero() && enabled.On(rules.EditKeepsPeriod) {
-		repeat = inSamePeriod(last, old, s, now)
+		repeat = inSamePeriod(last, old, schedule, now)
 	}
 
 	h.Since = max(toMillis(from), toMillis(last), toMillis(repeat))
-	h.DueAtChange, h.ChangedAt, h.ChangedFrom = toMillis(last), toMillis(now), h.expr()
+	h.DueAtChange = toMillis(last)
+	h.ChangedAt = toMillis(now)
+	h.ChangedFrom = h.expr()
 
-	// A time that has passed matters if the caller came to run it, or if the job has had a time before it.
-	if passed := s.Latest(from); repeat.After(from) {
+	// Note the time that the change leaves out, so that listings can explain it. One that has passed
+	// is worth noting only if the caller came to run it, or if the job has had a time before it.
+	passed := schedule.Latest(from)
+	leavesOutPassed := !runsDueTime && passed.After(last)
+	worthNoting := !req.Continuous || !last.IsZero()
+	switch {
+	case repeat.After(from):
 		h.drop(repeat)
-	} else if !inTime && passed.After(last) && (!req.Continuous || !last.IsZero()) {
+	case leavesOutPassed && worthNoting:
 		h.drop(passed)
-		from = passed.Add(-time.Millisecond)
+		from = passed.Add(-time.Millisecond) // so that listings include it
 	}
 
-	h.addVersion(s, from, toTime(max(toMillis(now), toMillis(last))))
+	oldUntil := toTime(max(toMillis(now), toMillis(last)))
+	h.addVersion(schedule, from, oldUntil)
 }
 
-// expected reports whether the job had the schedule s in the interval before at. Sites that disagree replace each
-// other's schedule at every call, and would drop all times if both called late.
-func (h schedules) expected(s *runs.Schedule, at time.Time) bool {
+// expected reports whether the job already had this schedule in the interval before its time at. Such
+// a time runs even if the caller is late. Otherwise two sites that disagree, and so replace each
+// other's schedule at every call, would drop all times if both called late.
+func (h schedules) expected(schedule *runs.Schedule, at time.Time) bool {
 	return slices.ContainsFunc(h.Versions, func(v scheduleVersion) bool {
-		return v.Expr == s.String() && v.From < toMillis(at)-1 && !s.Next(toTime(v.Until)).Before(at)
+		if v.Expr != schedule.String() {
+			return false
+		}
+
+		// A version that set has backdated to include this very time does not count.
+		beganEarlier := v.From < toMillis(at)-1
+		return beganEarlier && !schedule.Next(toTime(v.Until)).Before(at)
 	})
 }
 
-// inSamePeriod returns the first time of s after last, if it follows within half a period. It would repeat the work
-// of last. The period is the shortest of the intervals around that time and the current one of the old schedule.
-func inSamePeriod(last time.Time, old, s *runs.Schedule, now time.Time) time.Time {
-	first := s.Next(last)
-	period := min(old.Next(now).Sub(old.Latest(now)), first.Sub(s.Latest(last)), s.Next(first).Sub(first))
+// inSamePeriod returns the first time of the new schedule after last, if it follows within half a
+// period and so would repeat the work of last. Otherwise it returns zero.
+func inSamePeriod(last time.Time, old, schedule *runs.Schedule, now time.Time) time.Time {
+	first := schedule.Next(last)
+
+	// Times may be unevenly spaced, so the period is the shortest interval around the change.
+	oldInterval := old.Next(now).Sub(old.Latest(now))
+	beforeFirst := first.Sub(schedule.Latest(last))
+	afterFirst := schedule.Next(first).Sub(first)
+	period := min(oldInterval, beforeFirst, afterFirst)
+
 	if first.Sub(last) > period/2 {
 		return time.Time{}
 	}
 	return first
 }
 
+// drop notes that a change has left out the time at.
 func (h *schedules) drop(at time.Time) {
 	others := slices.DeleteFunc(h.Dropped, func(ms int64) bool { return ms == toMillis(at) })
 	h.Dropped = head(slices.Insert(others, 0, toMillis(at)), runs.MaxRecent)
 }
 
-// addVersion ends the current version at end. It continues an earlier version of s if no time lies between them,
-// because schedulers that disagree replace each other's schedule at every call.
-func (h *schedules) addVersion(s *runs.Schedule, from, end time.Time) {
+func (h schedules) isDropped(at time.Time) bool { return slices.Contains(h.Dropped, toMillis(at)) }
+
+// addVersion ends the current version at oldUntil, and adds one that begins at from.
+func (h *schedules) addVersion(schedule *runs.Schedule, from, oldUntil time.Time) {
 	if len(h.Versions) > 0 {
-		h.Versions[0].Until = toMillis(end)
+		h.Versions[0].Until = toMillis(oldUntil)
 	}
-	added := scheduleVersion{Expr: s.String(), From: toMillis(from)}
-	if i := slices.IndexFunc(h.Versions, func(v scheduleVersion) bool {
-		return v.Expr == added.Expr && s.Next(toTime(v.Until)).After(from)
-	}); i >= 0 {
+
+	// Continue an earlier version of the same schedule if none of its times lies in the gap. Schedulers
+	// that disagree would otherwise add a version at every call.
+	added := scheduleVersion{Expr: schedule.String(), From: toMillis(from)}
+	i := slices.IndexFunc(h.Versions, func(v scheduleVersion) bool {
+		return v.Expr == added.Expr && schedule.Next(toTime(v.Until)).After(from)
+	})
+	if i >= 0 {
 		added.From = min(added.From, h.Versions[i].From)
 		h.Versions = slices.Delete(h.Versions, i, i+1)
 	}
+
 	h.Versions = head(slices.Insert(h.Versions, 0, added), maxVersions)
 }
 
-// checkKey fails if the job has a schedule, and key is not a time of any version that has come.
+// checkKey decides whether a new key may start. If the job has a schedule, the key must be a time of
+// one of its versions, and that time must have come.
 func (h schedules) checkKey(lease, key string, now time.Time) error {
 	current := parse(h.expr())
-	at := runs.ScheduledTime(key)
 	if current == nil {
 		return nil
 	}
 
+	at := runs.ScheduledTime(key)
 	for _, v := range h.Versions {
-		if s := parse(v.Expr); s != nil && s.Has(at) {
+		schedule := parse(v.Expr)
+		if schedule != nil && schedule.Has(at) {
 			return runs.CheckDue(at, now)
 		}
 	}
+
+	example := runs.ScheduledKey(current.Latest(now))
 	return errs.Errorf(leases.ErrInvalid,
 		"key %q could repeat the work of job %q, which has the schedule %q; use a scheduled time such as %s, "+
-			"or start the key of an extra run with %q", key, lease, h.expr(), runs.ScheduledKey(current.Latest(now)),
-		runs.ManualPrefix)
+			"or start the key of an extra run with %q", key, lease, h.expr(), example, runs.ManualPrefix)
 }
 
-// between returns up to limit of the job's times in a range, inclusive and in order. Each is a time of the schedule
-// that the job then had, so that a range does not repeat work under new keys. The first schedule also covers all
-// earlier times. A dropped time is included only if it is the whole range.
-func (h schedules) between(from, to time.Time, limit int) (all []time.Time) {
+// between returns up to limit of the job's times in a range, inclusive and in order. Each is a time
+// of the schedule that the job then had, so that a range does not repeat work under new keys. A
+// dropped time is included only if it is the whole range.
+func (h schedules) between(from, to time.Time, limit int) []time.Time {
+	var all []time.Time
 	for _, v := range h.Versions {
-		s := parse(v.Expr)
-		after := toMillis(from) - 1
-		if s == nil {
+		schedule := parse(v.Expr)
+		if schedule == nil {
 			continue
 		}
-		if slices.ContainsFunc(h.Versions, func(other scheduleVersion) bool { return other.From < v.From }) {
+
+		// Narrow the range to this version. The first version also covers all earlier times.
+		after := toMillis(from) - 1
+		hasEarlier := slices.ContainsFunc(h.Versions, func(other scheduleVersion) bool { return other.From < v.From })
+		if hasEarlier {
 			after = max(after, v.From)
 		}
 		last := min(toMillis(to), cmp.Or(v.Until, toMillis(to)))
-		end := len(all) + limit
-		for at := s.Next(toTime(after)); toMillis(at) <= last && len(all) < end; at = s.Next(at) {
-			if from.Equal(to) || !slices.Contains(h.Dropped, toMillis(at)) {
+
+		maxLen := len(all) + limit
+		at := schedule.Next(toTime(after))
+		for toMillis(at) <= last && len(all) < maxLen {
+			if from.Equal(to) || !h.isDropped(at) {
 				all = append(all, at)
 			}
+			at = schedule.Next(at)
 		}
 	}
 
@@ -172,9 +242,9 @@ func (h schedules) between(from, to time.Time, limit int) (all []time.Time) {
 	return head(slices.CompactFunc(all, time.Time.Equal), limit)
 }
 
-// latestLate returns the last time that was due and should have started by now, or zero. s is the current schedule.
-func (h schedules) latestLate(s *runs.Schedule, now time.Time) time.Time {
-	if late := s.LatestLate(now); toMillis(late) > h.Since {
+// latestLate returns the last time that was due and should have started by now, or zero.
+func (h schedules) latestLate(current *runs.Schedule, now time.Time) time.Time {
+	if late := current.LatestLate(now); toMillis(late) > h.Since {
 		return late
 	}
 	if last := toTime(h.DueAtChange); now.Sub(last) >= runs.MaxLate {
@@ -189,79 +259,92 @@ func (h schedules) replaced(at, now time.Time) bool {
 		return toMillis(at) < h.DueAtChange
 	}
 
-	s := parse(h.expr())
-	return s != nil && toMillis(s.Latest(now)) > h.Since
+	// The old schedule's last time stays due until the first time of the current one.
+	current := parse(h.expr())
+	return current != nil && toMillis(current.Latest(now)) > h.Since
 }
 
-// addMissed appends the times after oldest, and up to newest, that are late, dropped or skipped and have no run
-// among all. It adds at most the latest limit times of each version.
+// addMissed appends a run for each scheduled time that should have one in all, but has none. Such
+// times are never stored. It considers those after oldest and up to newest, and adds at most the
+// latest limit times of each version.
 func (j *jobState) addMissed(all []runs.Run, now, oldest, newest time.Time, limit int) []runs.Run {
 	listed := map[string]bool{}
-	for _, r := range all {
-		listed[r.Key] = true
+	for _, run := range all {
+		listed[run.Key] = true
 	}
 
 	for _, v := range j.Versions {
-		s := parse(v.Expr)
-		if s == nil {
+		schedule := parse(v.Expr)
+		if schedule == nil {
 			continue
 		}
-		late := s.LatestLate(now)
-		end := len(all) + limit
-		at := s.Latest(toTime(min(toMillis(newest), cmp.Or(v.Until, toMillis(now)))))
-		for ; toMillis(at) > v.From && at.After(oldest) && len(all) < end; at = s.Latest(at.Add(-time.Second)) {
-			r := runs.MissedRun(at)
-			r.Dropped = slices.Contains(j.Dropped, toMillis(at))
-			r = cmp.Or(j.skipped(r.Key), r)
-			if !listed[r.Key] && (r.Dropped || r.Outcome == runs.Skipped || !at.After(late) || j.replaced(at, now)) {
-				all = append(all, r)
-				listed[r.Key] = true
+
+		late := schedule.LatestLate(now)
+		until := min(toMillis(newest), cmp.Or(v.Until, toMillis(now)))
+		maxLen := len(all) + limit
+
+		// Walk back through the version's times, and leave out those that may yet start in time.
+		at := schedule.Latest(toTime(until))
+		for toMillis(at) > v.From && at.After(oldest) && len(all) < maxLen {
+			run := j.runWithoutRecord(at)
+			if !listed[run.Key] {
+				ruledOut := run.Dropped || run.Outcome == runs.Skipped
+				if ruledOut || !at.After(late) || j.replaced(at, now) {
+					all = append(all, run)
+					listed[run.Key] = true
+				}
 			}
+
+			at = schedule.Latest(at.Add(-time.Second))
 		}
 	}
 	return all
 }
 
-// disagreement returns a warning while a scheduler may still have the previous schedule. That one would restore it
-// at its next time. It is only for callers without heartbeats, because those show whether schedulers differ.
-func (j *jobState) disagreement(lease string, now time.Time) []string {
-	if s := parse(j.ChangedFrom); s == nil || !j.hasCallers() || toMillis(s.LatestLate(now)) > j.ChangedAt {
-		return nil
-	}
-	return []string{fmt.Sprintf("job %q has the schedule %q, but had %q until recently; give all of its schedulers "+
-		"the same one, which can have several expressions with a semicolon between them", lease, j.expr(), j.ChangedFrom)}
+// runWithoutRecord returns a scheduled time as skipped by a pause, or else as missed.
+func (j *jobState) runWithoutRecord(at time.Time) runs.Run {
+	missed := runs.MissedRun(at)
+	missed.Dropped = j.isDropped(at)
+	return cmp.Or(j.skipped(missed.Key), missed)
 }
 
-// dropWarning returns a warning if the change to the current schedule s has dropped a time.
-func (h schedules) dropWarning(lease string, s *runs.Schedule) []string {
-	at := s.Latest(toTime(h.Since))
-	last := toTime(h.DueAtChange)
-	old := parse(h.ChangedFrom)
-	if !slices.Contains(h.Dropped, toMillis(at)) || at.Equal(last) {
+// disagreement returns a warning while a caller may still have the previous schedule, which it would
+// restore at its next time. Schedulers that send heartbeats need no such guess, because those show
+// whether they differ.
+func (j *jobState) disagreement(lease string, now time.Time) []string {
+	previous := parse(j.ChangedFrom)
+	if previous == nil || !j.hasCallers() {
 		return nil
 	}
+
+	// If one of its times has passed without such a call, nobody has the previous schedule.
+	if toMillis(previous.LatestLate(now)) > j.ChangedAt {
+		return nil
+	}
+
+	warning := fmt.Sprintf("job %q has the schedule %q, but had %q until recently; give all of its schedulers "+
+		"the same one, which can have several expressions with a semicolon between them",
+		lease, j.expr(), j.ChangedFrom)
+	return []string{warning}
+}
+
+// dropWarning returns a warning if the change to the current schedule has dropped a time.
+func (h schedules) dropWarning(lease string, current *runs.Schedule) []string {
+	at := current.Latest(toTime(h.Since))
+	last := toTime(h.DueAtChange)
+	if !h.isDropped(at) || at.Equal(last) {
+		return nil
+	}
+
+	old := parse(h.ChangedFrom)
+	wouldRepeat := old != nil && !last.IsZero() && inSamePeriod(last, old, current, toTime(h.ChangedAt)).Equal(at)
+
 	cause := "it passed before the job got this schedule; to run it"
-	if old != nil && !last.IsZero() && inSamePeriod(last, old, s, toTime(h.ChangedAt)).Equal(at) {
+	if wouldRepeat {
 		cause = "it would repeat the work of " + runs.ScheduledKey(last) + "; only if you want a second run"
 	}
-	return []string{fmt.Sprintf("job %q drops the time %s, because %s, use coordd run %[1]q --once %[2]s -- COMMAND, "+
-		"or coordd job trigger with that --time", lease, runs.ScheduledKey(at), cause)}
+
+	warning := fmt.Sprintf("job %q drops the time %s, because %s, use coordd run %[1]q --once %[2]s -- COMMAND, "+
+		"or coordd job trigger with that --time", lease, runs.ScheduledKey(at), cause)
+	return []string{warning}
 }
-
-// parse returns nil if there is no schedule, or this member lacks its time zone.
-func parse(expr string) *runs.Schedule {
-	s, _ := runs.ParseSchedule(expr)
-	return s
-}
-
-func toTime(ms int64) time.Time {
-	if ms == 0 {
-		return time.Time{}
-	}
-	return time.UnixMilli(ms).UTC()
-}
-
-func toMillis(t time.Time) int64 { return max(t.UnixMilli(), 0) }
-
-// head returns at most the first n elements of s.
-func head[T any](s []T, n int) []T { return s[:min(len(s), n)] }

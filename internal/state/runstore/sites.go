@@ -10,11 +10,31 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
+// This file tracks the sites, such as data centers, that schedule a job. A job survives the loss of a
+// site only if another one schedules it too, so listings show a site that has stopped or is missing.
+//
+// A site schedules a job in one of two ways. A scheduler, such as coordd cron, keeps running and
+// sends heartbeats. A caller, such as coordd run --schedule in a crontab, appears only when a time is
+// due. The job's register remembers each site, so that one that falls silent can be noticed.
+
+const (
+	// maxSites limits the sites that a job remembers, and the schedulers that are shown for each.
+	maxSites = 8
+
+	// callPrecision limits how often the calls of one site write a job's register.
+	callPrecision = runs.MaxSkew / 2
+)
+
 // site is a place that has scheduled a job.
 type site struct {
-	Name     string `json:"name"`
-	CalledAt int64  `json:"called,omitempty"` // Unix milliseconds; 0 if its last caller sends heartbeats
+	// Name is empty for the processes that were given no site.
+	Name string `json:"name"`
+	// CalledAt is when a caller last came, in Unix milliseconds. It is 0 if the site's last request
+	// was from a scheduler, whose heartbeats show whether it is alive.
+	CalledAt int64 `json:"called,omitempty"`
 }
+
+func (s site) hasCaller() bool { return s.CalledAt != 0 }
 
 // addSite records the site of a request.
 func (j *jobState) addSite(req runs.ScheduleRequest, now time.Time) {
@@ -22,18 +42,28 @@ func (j *jobState) addSite(req runs.ScheduleRequest, now time.Time) {
 	if !req.Continuous {
 		added.CalledAt = toMillis(now)
 	}
-	if i := slices.IndexFunc(j.Sites, func(s site) bool { return s.Name == added.Name }); i < 0 {
+
+	i := slices.IndexFunc(j.Sites, func(s site) bool { return s.Name == added.Name })
+	if i < 0 {
 		j.Sites = head(slices.Insert(j.Sites, 0, added), maxSites)
-		j.OneSite = j.OneSite && j.namedSites() <= 1
-	} else if toTime(added.CalledAt).Sub(toTime(j.Sites[i].CalledAt)).Abs() >= callPrecision {
+		if j.namedSites() > 1 {
+			j.OneSite = false
+		}
+		return
+	}
+
+	// A change between a caller and a scheduler also exceeds the precision, because one time is zero.
+	sinceStored := toTime(added.CalledAt).Sub(toTime(j.Sites[i].CalledAt)).Abs()
+	if sinceStored >= callPrecision {
 		j.Sites[i] = added
 	}
 }
 
 // removeSite stops expecting a scheduler at a site, and reports whether one was expected.
 //
-// Removing a members' site declares that the job has one site, if at most one is left. Removing another name, such
-// as a misspelled one, says nothing about the members' sites.
+// A job is also expected at each site where the cluster has members. Removing one of those declares
+// that the job has one site, if at most one is left. Removing another name, such as a misspelled one,
+// says nothing about the members' sites.
 func (j *jobState) removeSite(name string, memberSites []string) bool {
 	before := len(j.Sites)
 	j.Sites = slices.DeleteFunc(j.Sites, func(s site) bool { return s.Name == name })
@@ -41,7 +71,7 @@ func (j *jobState) removeSite(name string, memberSites []string) bool {
 
 	hasMembers := slices.ContainsFunc(memberSites, func(s string) bool { return strings.EqualFold(s, name) })
 	isStillUsed := slices.ContainsFunc(j.Sites, func(s site) bool { return strings.EqualFold(s.Name, name) })
-	mayDeclare := j.expr() != "" && !j.OneSite && j.namedSites() <= 1
+	mayDeclare := j.hasSchedule() && !j.OneSite && j.namedSites() <= 1
 	if mayDeclare && hasMembers && !isStillUsed {
 		j.OneSite = true
 		return true
@@ -50,72 +80,93 @@ func (j *jobState) removeSite(name string, memberSites []string) bool {
 	return wasListed
 }
 
-func (j *jobState) namedSites() (n int) {
+func (j *jobState) namedSites() int {
+	count := 0
 	for _, s := range j.Sites {
 		if s.Name != "" {
-			n++
+			count++
 		}
 	}
-	return n
+	return count
 }
 
 // hasCallers reports whether a site runs the job without heartbeats, so that its definition is unknown.
-func (j *jobState) hasCallers() bool {
-	return slices.ContainsFunc(j.Sites, func(s site) bool { return s.CalledAt != 0 })
-}
+func (j *jobState) hasCallers() bool { return slices.ContainsFunc(j.Sites, site.hasCaller) }
 
-// sites returns the job's sites, given its schedulers.
+// sites returns the state of the job's sites, given its schedulers. The result is sorted by name.
 func (j *jobState) sites(schedulers []scheduler, now time.Time) []runs.Site {
-	s := parse(j.expr())
-	byName := map[string]runs.Site{}
-	for _, site := range j.Sites {
-		called := toTime(site.CalledAt)
-		live := s != nil && !called.IsZero() && j.latestLate(s, now).Sub(called) <= runs.MaxSkew
-		if live || site.Name != "" || len(j.Sites) == 1 { // or its schedulers have since been given a site
-			byName[site.Name] = runs.Site{Name: site.Name, LastCall: called, Live: live}
-		}
-	}
+	byName := j.rememberedSites(now)
 
 	staying := map[string]bool{} // the sites with a scheduler that was not asked to stop
-	for _, p := range schedulers {
-		name := p.owner.Site
-		site, listed := byName[name]
-		if !listed && p.Phase.Ending() { // an operator has removed the site
+	for _, process := range schedulers {
+		name := process.owner.Site
+		ending := process.Phase.Ending()
+
+		view, remembered := byName[name]
+		if !remembered && ending { // an operator has removed the site
 			continue
 		}
 
-		staying[name] = staying[name] || !p.Phase.Ending()
-		site.Name = name
-		site.Live = site.Live || p.Phase.Live()
-		site.Draining = !staying[name]
-		site.ReloadFailed = site.ReloadFailed || p.reloadFailed && !p.Phase.Ending()
-		site.Schedulers = head(append(site.Schedulers, p.owner), maxSites)
-		byName[name] = site
+		if !ending {
+			staying[name] = true
+			view.ReloadFailed = view.ReloadFailed || process.reloadFailed
+		}
+
+		view.Name = name
+		view.Live = view.Live || process.Phase.Live()
+		view.Draining = !staying[name]
+		view.Schedulers = head(append(view.Schedulers, process.owner), maxSites)
+		byName[name] = view
 	}
+
 	return slices.SortedFunc(maps.Values(byName), func(a, b runs.Site) int { return cmp.Compare(a.Name, b.Name) })
 }
 
-// missingSites returns runs.Job.MissingSites, given the job's sites.
+// rememberedSites returns the sites in the job's register by name, as they are without heartbeats.
+func (j *jobState) rememberedSites(now time.Time) map[string]runs.Site {
+	schedule := parse(j.expr())
+
+	byName := map[string]runs.Site{}
+	for _, s := range j.Sites {
+		// A caller is live if it came for the latest time that should have started.
+		lastCall := toTime(s.CalledAt)
+		live := schedule != nil && s.hasCaller() && j.latestLate(schedule, now).Sub(lastCall) <= runs.MaxSkew
+
+		// An unnamed site beside others is not lost: its processes may since have been given a site.
+		mayBeRenamed := s.Name == "" && len(j.Sites) > 1
+		if live || !mayBeRenamed {
+			byName[s.Name] = runs.Site{Name: s.Name, LastCall: lastCall, Live: live}
+		}
+	}
+	return byName
+}
+
+// missingSites returns the members' other sites, if the job runs at only one although the cluster has
+// several. See runs.Job.MissingSites.
 func (j *jobState) missingSites(sites []runs.Site, memberSites []string) []string {
-	if j.OneSite || len(memberSites) < 2 || len(sites) != 1 || !sites[0].Live {
+	expectsSeveral := !j.OneSite && len(memberSites) >= 2
+	runsAtOne := len(sites) == 1 && sites[0].Live
+	if !expectsSeveral || !runsAtOne {
 		return nil
 	}
 
-	// Without a name, several schedulers, or callers that nobody counts, may well be at different sites.
+	// An unnamed site may really be several, unless it is one process. Callers cannot be counted.
 	only := sites[0]
-	if only.Name == "" && (len(only.Schedulers) != 1 || !only.LastCall.IsZero()) {
+	isOneProcess := len(only.Schedulers) == 1 && only.LastCall.IsZero()
+	if only.Name == "" && !isOneProcess {
 		return nil
 	}
 
 	return slices.DeleteFunc(slices.Clone(memberSites), func(s string) bool { return strings.EqualFold(s, only.Name) })
 }
 
-// differ reports whether the schedulers that would run a job's next time have different definitions.
-func differ(schedulers []scheduler) bool {
+// definitionsDiffer reports whether the schedulers that would run a job's next time have different
+// digests of its settings. A digest of 0 is unknown.
+func definitionsDiffer(schedulers []scheduler) bool {
 	definitions := map[uint32]bool{}
-	for _, p := range schedulers {
-		if p.Phase == runs.PhaseActive && p.Definition != 0 {
-			definitions[p.Definition] = true
+	for _, process := range schedulers {
+		if process.Phase == runs.PhaseActive && process.Definition != 0 {
+			definitions[process.Definition] = true
 		}
 	}
 	return len(definitions) > 1

@@ -10,44 +10,87 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
-// summary is a job's entry in the list. It holds only copies, which may lag. All times are in Unix milliseconds.
+// summary is a job's entry in the list of jobs. It lets a listing show the job's health without
+// reading the hundreds of registers that hold its records.
+//
+// It holds only copies. Any member adds one after it has written the original, so they arrive in
+// any order, and some never do. A summary may therefore lag, and never decides whether a key has run.
+//
+// All times are in Unix milliseconds, and 0 means none.
 type summary struct {
-	jobState               // with at most two versions of the schedule
-	Recent        []record `json:"runs,omitempty"`    // with the latest start first
-	Trimmed       int64    `json:"trimmed,omitempty"` // runs that were due or started up to then may be missing
-	LastSuccess   int64    `json:"success,omitempty"`
-	LastCompleted int64    `json:"completed,omitempty"`  // a scheduled time, which other runs may push out of Recent
-	Incomplete    []int64  `json:"incomplete,omitempty"` // the latest times that were reported, in order
-	ReportedAt    int64    `json:"reported,omitempty"`   // when a scheduler last reported such a time
+	jobState // with at most listedVersions of the schedule
+
+	// Recent has the records of the keys that started last, with the latest start first.
+	Recent []record `json:"runs,omitempty"`
+	// Trimmed is the time up to which runs may be missing from Recent. A scheduled time up to then may
+	// have run, so it is not shown as missed.
+	Trimmed int64 `json:"trimmed,omitempty"`
+
+	// LastSuccess is when a key was last completed.
+	LastSuccess int64 `json:"success,omitempty"`
+	// LastCompleted is the latest scheduled time that is completed. Other runs may have pushed it out
+	// of Recent.
+	LastCompleted int64 `json:"completed,omitempty"`
+
+	// Incomplete has the latest times that schedulers have reported as missed or given up, in order.
+	Incomplete []int64 `json:"incomplete,omitempty"`
+	// ReportedAt is when a scheduler last reported such a time.
+	ReportedAt int64 `json:"reported,omitempty"`
 }
 
-// progress orders the outcomes of one attempt.
+// progress orders the outcomes that one attempt can have in turn. runs.Started has the lowest, 0.
 var progress = map[runs.Outcome]int{
-	runs.Interrupted: 1, runs.Failed: 2, runs.Canceled: 3, runs.Completed: 4, runs.Cleared: 5,
+	runs.Interrupted: 1,
+	runs.Failed:      2,
+	runs.Canceled:    3,
+	runs.Completed:   4,
+	runs.Cleared:     5,
 }
 
-// add merges a run into the summary. The order of calls does not matter, because they come from any member.
-func (e *summary) add(r runs.Run) {
-	added := recordOf(r)
-	if i := slices.IndexFunc(e.Recent, func(old record) bool { return old.Key == r.Key }); i < 0 {
+// supersedes reports whether r is a later state of its key than old.
+func (r record) supersedes(old record) bool {
+	order := cmp.Or(
+		cmp.Compare(r.Token, old.Token),
+		cmp.Compare(r.Attempt, old.Attempt),
+		cmp.Compare(progress[r.Outcome], progress[old.Outcome]),
+		cmp.Compare(r.Finished, old.Finished),
+	)
+	return order > 0
+}
+
+// add merges a run into the summary. It ignores one that is older than the listed run of its key.
+func (e *summary) add(run runs.Run) {
+	added := recordOf(run)
+
+	i := slices.IndexFunc(e.Recent, func(old record) bool { return old.Key == run.Key })
+	switch {
+	case i < 0:
 		e.Recent = append(e.Recent, added)
-	} else if old := e.Recent[i]; cmp.Or(cmp.Compare(added.Token, old.Token), cmp.Compare(added.Attempt, old.Attempt),
-		progress[added.Outcome]-progress[old.Outcome], cmp.Compare(added.Finished, old.Finished)) > 0 {
+	case added.supersedes(e.Recent[i]):
 		e.Recent[i] = added
-	} else {
-		e.Recent[i].Last = old.Last || added.Last && added.Token == old.Token && added.Attempt == old.Attempt
+	default:
+		// A start with a lower limit can mark an attempt as the last, and change nothing else.
+		sameAttempt := added.Token == e.Recent[i].Token && added.Attempt == e.Recent[i].Attempt
+		if sameAttempt && added.Last {
+			e.Recent[i].Last = true
+		}
 		return
 	}
-	if at := toMillis(runs.ScheduledTime(r.Key)); r.Outcome == runs.Completed {
-		e.LastSuccess, e.LastCompleted = max(e.LastSuccess, added.Finished), max(e.LastCompleted, at)
-	} else if at == e.LastCompleted {
+
+	scheduledAt := scheduledMillis(run.Key)
+	switch {
+	case run.Outcome == runs.Completed:
+		e.LastSuccess = max(e.LastSuccess, added.Finished)
+		e.LastCompleted = max(e.LastCompleted, scheduledAt)
+	case scheduledAt == e.LastCompleted: // it is no longer completed, as after a clear
 		e.LastCompleted = 0
 	}
-	if isResolved(r) {
-		resolved := toMillis(runs.ScheduledTime(r.Key))
-		e.Incomplete = slices.DeleteFunc(e.Incomplete, func(at int64) bool { return at == resolved })
+
+	// Forget the reports of this time if it needs no more attention, and all reports once they are old.
+	if isResolved(run) {
+		e.Incomplete = slices.DeleteFunc(e.Incomplete, func(at int64) bool { return at == scheduledAt })
 	}
-	if e.incomplete(r.StartedAt).IsZero() {
+	if e.incomplete(run.StartedAt).IsZero() {
 		e.Incomplete = nil
 		e.ReportedAt = 0
 	}
@@ -56,8 +99,8 @@ func (e *summary) add(r runs.Run) {
 	e.trim(runs.MaxRecent)
 }
 
-// isResolved reports whether r is completed, or an operator has dealt with it.
-func isResolved(r runs.Run) bool { return r.Outcome.Final() || r.Outcome == runs.Cleared }
+// isResolved reports whether a run is completed, or an operator has dealt with it.
+func isResolved(run runs.Run) bool { return run.Outcome.Final() || run.Outcome == runs.Cleared }
 
 // addIncomplete notes a scheduled time that was missed or given up.
 func (e *summary) addIncomplete(at, now time.Time) {
@@ -67,11 +110,13 @@ func (e *summary) addIncomplete(at, now time.Time) {
 
 	e.Incomplete = append(e.Incomplete, toMillis(at))
 	slices.Sort(e.Incomplete)
-	e.Incomplete = e.Incomplete[max(len(e.Incomplete)-runs.MaxRecent, 0):]
+
+	excess := max(len(e.Incomplete)-runs.MaxRecent, 0)
+	e.Incomplete = e.Incomplete[excess:]
 	e.ReportedAt = toMillis(now)
 }
 
-// incomplete returns runs.Job.Incomplete.
+// incomplete returns the latest reported time, or zero if there is none or the last report is old.
 func (e *summary) incomplete(now time.Time) time.Time {
 	if len(e.Incomplete) == 0 || now.Sub(toTime(e.ReportedAt)) >= runs.IncompleteFor {
 		return time.Time{}
@@ -79,20 +124,33 @@ func (e *summary) incomplete(now time.Time) time.Time {
 	return toTime(slices.Max(e.Incomplete))
 }
 
-// trim keeps the n runs that started last. Unless space is short, it also keeps the latest scheduled time if that is
-// not completed, so that a backfill does not hide it.
-func (e *summary) trim(n int) {
-	for _, r := range e.Recent[min(n, len(e.Recent)):] { // a run may start a little before its time
-		e.Trimmed = max(e.Trimmed, r.Started, min(toMillis(due(r.run())), r.Started+runs.MaxSkew.Milliseconds()))
+// trim keeps the runs that started last. keep is runs.MaxRecent, or less if space is short.
+func (e *summary) trim(keep int) {
+	if len(e.Recent) <= keep {
+		return
 	}
-	if len(e.Recent) > n && n == runs.MaxRecent {
-		at := func(r record) int64 { return toMillis(runs.ScheduledTime(r.Key)) }
-		latest := slices.MaxFunc(e.Recent, func(a, b record) int { return cmp.Compare(at(a), at(b)) })
-		if at(latest) > e.LastCompleted && slices.Index(e.Recent, latest) >= n {
-			e.Recent[n], n = latest, n+1
+
+	// A run may start a little before its scheduled time, which must not appear as missed afterwards.
+	for _, r := range e.Recent[keep:] {
+		dueAt := min(toMillis(due(r.run())), r.Started+runs.MaxSkew.Milliseconds())
+		e.Trimmed = max(e.Trimmed, r.Started, dueAt)
+	}
+
+	// Unless space is short, also keep the latest scheduled time if that is not completed. Otherwise a
+	// backfill, which runs many old times, would hide its failure.
+	if keep == runs.MaxRecent {
+		latest := slices.MaxFunc(e.Recent, func(a, b record) int {
+			return cmp.Compare(scheduledMillis(a.Key), scheduledMillis(b.Key))
+		})
+
+		unfinished := scheduledMillis(latest.Key) > e.LastCompleted
+		if unfinished && slices.Index(e.Recent, latest) >= keep {
+			e.Recent[keep] = latest
+			keep++
 		}
 	}
-	e.Recent = head(e.Recent, n)
+
+	e.Recent = e.Recent[:keep]
 }
 
 func latestStartFirst(a, b runs.Run) int {
@@ -100,65 +158,84 @@ func latestStartFirst(a, b runs.Run) int {
 }
 
 // due returns a run's scheduled time if it has one, or else its start.
-func due(r runs.Run) time.Time { return cmp.Or(runs.ScheduledTime(r.Key), r.StartedAt) }
+func due(run runs.Run) time.Time { return cmp.Or(runs.ScheduledTime(run.Key), run.StartedAt) }
 
-func (e *summary) latestToken() (token uint64) {
+// latestToken returns the highest token of the recent runs, or 0 if there are none.
+func (e *summary) latestToken() uint64 {
+	var token uint64
 	for _, r := range e.Recent {
 		token = max(token, r.Token)
 	}
 	return token
 }
 
-// overdue returns the latest late time, unless it or a later one is running or final. Otherwise it returns zero.
+// overdue returns the latest time that should have started by now. It returns zero if that time or a
+// later one is running or has a final outcome, and during a manual pause.
 func (e *summary) overdue(now time.Time) time.Time {
-	s := parse(e.expr())
-	if s == nil || e.manualPause("", now).Manual {
+	schedule := parse(e.expr())
+	if schedule == nil || e.isManuallyPaused(now) {
 		return time.Time{}
 	}
 
-	late := e.latestLate(s, now)
-	next := s.Next(now)
-	if key := runs.ScheduledKey(late); cmp.Or(findRun(e.Recent, key), e.skipped(key)).Outcome == runs.Skipped {
+	late := e.latestLate(schedule, now)
+	lateKey := runs.ScheduledKey(late)
+	lateRun := cmp.Or(findRun(e.Recent, lateKey), e.skipped(lateKey))
+	if lateRun.Outcome == runs.Skipped {
 		return time.Time{}
 	}
 
-	// A time is far in the future if the clocks were wrong.
-	counts := func(at time.Time) bool { return !at.Before(late) && !at.After(next) }
-	if counts(toTime(e.LastCompleted)) || slices.ContainsFunc(e.Recent, func(r record) bool {
-		return (r.Outcome == runs.Started || r.Outcome.Final()) && counts(runs.ScheduledTime(r.Key))
-	}) {
+	// A time beyond the next one ran while the clocks were wrong. It must not hide the times until then.
+	next := schedule.Next(now)
+	coversLate := func(at time.Time) bool { return !at.Before(late) && !at.After(next) }
+	if coversLate(toTime(e.LastCompleted)) {
 		return time.Time{}
+	}
+
+	for _, r := range e.Recent {
+		runningOrFinal := r.Outcome == runs.Started || r.Outcome.Final()
+		if runningOrFinal && coversLate(runs.ScheduledTime(r.Key)) {
+			return time.Time{}
+		}
 	}
 	return late
 }
 
-// view returns the job as it is at now.
+// view returns the job as it is at now, without its sites.
 func (e *summary) view(lease string, now time.Time) runs.Job {
-	v := runs.Job{
-		Lease: lease, Schedule: e.expr(), Since: toTime(e.Since), DueAtChange: toTime(e.DueAtChange),
-		LastSuccess: toTime(e.LastSuccess), Overdue: !e.overdue(now).IsZero(), Pause: e.pause(lease, now), Now: now,
-		Incomplete: e.incomplete(now),
-		Recent:     e.addMissed(runsOf(e.Recent), now, toTime(e.Trimmed), now, runs.MaxRecent),
+	view := runs.Job{
+		Lease:       lease,
+		Schedule:    e.expr(),
+		Since:       toTime(e.Since),
+		DueAtChange: toTime(e.DueAtChange),
+		LastSuccess: toTime(e.LastSuccess),
+		Overdue:     !e.overdue(now).IsZero(),
+		Incomplete:  e.incomplete(now),
+		Recent:      e.addMissed(runsOf(e.Recent), now, toTime(e.Trimmed), now, runs.MaxRecent),
+		Pause:       e.pause(lease, now),
+		Now:         now,
 	}
-	if s := parse(v.Schedule); s != nil {
-		v.NextDue = s.Next(toTime(max(toMillis(now), e.Since)))
-		if warning := s.Warning(); warning != "" {
-			v.Warnings = []string{fmt.Sprintf("job %q: %s", lease, warning)}
+
+	if schedule := parse(view.Schedule); schedule != nil {
+		view.NextDue = schedule.Next(toTime(max(toMillis(now), e.Since)))
+		if warning := schedule.Warning(); warning != "" {
+			view.Warnings = []string{fmt.Sprintf("job %q: %s", lease, warning)}
 		}
 	}
 
-	slices.SortStableFunc(v.Recent, func(a, b runs.Run) int { return due(b).Compare(due(a)) })
-	// These explain the missed times, and Job.Failing needs them.
-	byTime, byToken := v.LastEnded()
+	slices.SortStableFunc(view.Recent, func(a, b runs.Run) int { return due(b).Compare(due(a)) })
+
+	// The missed times may have made the list too long. Drop the oldest runs, but keep the latest
+	// attempts: they explain the missed times, and Job.Failing needs them.
+	byTime, byToken := view.LastEnded()
 	needed := []string{byTime.Key, byToken.Key}
 	if len(e.Recent) > 0 {
 		needed = append(needed, e.Recent[0].Key)
 	}
 
-	for i := len(v.Recent) - 1; len(v.Recent) > runs.MaxRecent; i-- {
-		if !slices.Contains(needed, v.Recent[i].Key) {
-			v.Recent = slices.Delete(v.Recent, i, i+1)
+	for i := len(view.Recent) - 1; len(view.Recent) > runs.MaxRecent; i-- {
+		if !slices.Contains(needed, view.Recent[i].Key) {
+			view.Recent = slices.Delete(view.Recent, i, i+1)
 		}
 	}
-	return v
+	return view
 }

@@ -3,56 +3,94 @@ package runstore
 import (
 	"cmp"
 	"context"
-	"errors"
 	"slices"
 	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/singleflight"
 
-	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 )
 
-const triggerCountsKey = "jobs/triggers"
+// This file handles triggers. A trigger is an operator's request to run a key now: either an extra
+// run, or a past scheduled time. Members do not run jobs, so they queue the trigger in the job's
+// register, where the job's schedulers find it. It stays first in that queue until its attempts have
+// ended, so that another site can take it over (O9).
 
-// triggerCounts is the content of the register that tells schedulers when to read their jobs' queues. It is small,
-// because members poll it. Jobs share a count by the hash of their names.
+const (
+	triggerCountsKey = "jobs/triggers"
+
+	// maxCountsAge is how long a member reuses the trigger counts. It is below the interval between
+	// heartbeats, so that a scheduler never gets the same read twice.
+	maxCountsAge = runs.HeartbeatInterval * 3 / 4
+)
+
+// triggerCounts is the content of the register that tells schedulers when to read their jobs' queues.
+// Polling each job's register would cost too much. Instead, a trigger increments a count here, and
+// the response to a scheduler's heartbeat has the counts of its jobs.
+//
+// To keep the register small, jobs share a count by the hash of their names. A trigger for another
+// job then costs a scheduler one needless read.
 type triggerCounts struct {
 	register
 	Counts [buckets]uint32 `json:"counts"`
 
-	readAt time.Time
+	readAt time.Time // when the read began
 }
 
 // triggerCountCache lets all heartbeats of one interval share a read. It is safe for concurrent use.
 type triggerCountCache struct {
-	last  atomic.Pointer[triggerCounts]
+	last  atomic.Pointer[triggerCounts] // nil before the first read; never modified
 	reads singleflight.Group
 }
 
+// recentTriggerCounts returns the counts from the cache, or reads them. The caller must not modify them.
 func (s *Store) recentTriggerCounts(ctx context.Context) (*[buckets]uint32, error) {
-	if c := s.triggerCounts.last.Load(); c != nil && time.Since(c.readAt) < runs.HeartbeatInterval*3/4 {
-		return &c.Counts, nil
+	cached := s.triggerCounts.last.Load()
+	if cached != nil && time.Since(cached.readAt) < maxCountsAge {
+		return &cached.Counts, nil
 	}
 
+	read := s.triggerCounts.reads.DoChan("", func() (any, error) { return s.refreshTriggerCounts() })
+
 	select {
-	case r := <-s.triggerCounts.reads.DoChan("", func() (any, error) {
-		ctx, cancel := context.WithTimeout(arbiterqueue.WithShared(s.ctx), callTimeout)
-		defer cancel()
-		c := &triggerCounts{readAt: time.Now()}
-		err := s.read(ctx, triggerCountsKey, &c.register, c)
-		if err == nil {
-			s.triggerCounts.last.Store(c)
-		}
-		return &c.Counts, err
-	}):
-		return r.Val.(*[buckets]uint32), r.Err
+	case result := <-read:
+		return result.Val.(*[buckets]uint32), result.Err
 	case <-ctx.Done():
 		return nil, unreachable(context.Cause(ctx))
+	}
+}
+
+// refreshTriggerCounts reads the counts into the cache. Several requests share the read, so it does
+// not end with any of them.
+func (s *Store) refreshTriggerCounts() (*[buckets]uint32, error) {
+	ctx, cancel := context.WithTimeout(arbiterqueue.WithShared(s.ctx), callTimeout)
+	defer cancel()
+
+	counts := &triggerCounts{readAt: time.Now()}
+	if err := s.read(ctx, triggerCountsKey, &counts.register, counts); err != nil {
+		return nil, err
+	}
+
+	s.triggerCounts.last.Store(counts)
+	return &counts.Counts, nil
+}
+
+// incrementTriggerCount tells a job's schedulers to read its queue.
+func (s *Store) incrementTriggerCount(ctx context.Context, lease string) error {
+	for {
+		var counts triggerCounts
+		if err := s.read(ctx, triggerCountsKey, &counts.register, &counts); err != nil {
+			return err
+		}
+
+		counts.Counts[bucketOf(lease)]++
+		if err := counts.write(ctx, encode(counts)); !isConflict(err) {
+			return err
+		}
 	}
 }
 
@@ -64,99 +102,123 @@ func (s *Store) Trigger(ctx context.Context, req runs.TriggerRequest) ([]runs.Tr
 
 	ctx, cancel := beginRequest(ctx)
 	defer cancel()
-	added, err := s.checkTrigger(ctx, req)
+
+	added, err := s.triggersFor(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 
-	var full error
-	if _, err := s.changeJob(ctx, req.Lease, func(j *job) {
-		switch full = nil; {
-		case slices.ContainsFunc(j.Triggers, func(t runs.Trigger) bool { return t.ID == added[0].ID }): // a retry
-		case len(j.Triggers)+len(added) > runs.MaxTriggers:
-			full = errs.Advise(&leases.ExhaustedError{Resource: "queued runs of one job", Limit: runs.MaxTriggers},
-				"trigger fewer times at once")
-		default:
-			j.Triggers = append(j.Triggers, added...)
-		}
-	}); err != nil || full != nil {
-		return nil, cmp.Or(err, full)
+	var queued bool
+	_, err = s.changeJob(ctx, req.Lease, func(j *job) { queued = j.addTriggers(added) })
+	if err != nil {
+		return nil, err
+	}
+	if !queued {
+		full := &leases.ExhaustedError{Resource: "queued runs of one job", Limit: runs.MaxTriggers}
+		return nil, errs.Advise(full, "trigger fewer times at once")
 	}
 
-	for err = arbiter.ErrConflict; errors.Is(err, arbiter.ErrConflict); {
-		var c triggerCounts
-		if err = s.read(ctx, triggerCountsKey, &c.register, &c); err == nil {
-			c.Counts[bucketOf(req.Lease)]++
-			err = c.write(ctx, encode(c))
-		}
-	}
-	if err != nil {
+	if err := s.incrementTriggerCount(ctx, req.Lease); err != nil {
 		return nil, errs.Errorf(leases.ErrUnknownOutcome,
 			"the run is queued, but may wait for the job's next scheduled time: %v", err)
 	}
 	return added, nil
 }
 
-// checkTrigger returns the triggers for a request, of which there is at least one.
-func (s *Store) checkTrigger(ctx context.Context, req runs.TriggerRequest) (all []runs.Trigger, _ error) {
-	c, _, err := s.loadKnown(ctx, req.Lease)
-	if err := cmp.Or(err, c.pause.Err()); err != nil {
+// addTriggers queues the triggers of one request, which share an ID. It returns false if they do
+// not fit.
+func (j *job) addTriggers(added []runs.Trigger) bool {
+	isRepeat := slices.ContainsFunc(j.Triggers, func(t runs.Trigger) bool { return t.ID == added[0].ID })
+	if isRepeat {
+		return true
+	}
+	if len(j.Triggers)+len(added) > runs.MaxTriggers {
+		return false
+	}
+
+	j.Triggers = append(j.Triggers, added...)
+	return true
+}
+
+// triggersFor returns the triggers for a request, of which there is at least one. It fails if they
+// could not run, because they would then hold up the queue.
+func (s *Store) triggersFor(ctx context.Context, req runs.TriggerRequest) ([]runs.Trigger, error) {
+	cond, _, err := s.loadKnown(ctx, req.Lease)
+	if err != nil {
 		return nil, err
+	}
+	if cond.isPaused() {
+		return nil, cond.pause.Err()
 	}
 
 	live, err := s.loadSchedulers(ctx)
+	if err != nil {
+		return nil, err
+	}
+
 	now := s.now()
 	id := cmp.Or(req.ID, runs.NewTriggerID())
-	schedule := parse(c.job.expr())
-	sites := liveSites(live.index()(req.Lease))
-	switch {
-	case err != nil:
-		return nil, err
-	case schedule == nil || len(sites) == 0:
-		key := runs.ManualPrefix + id
-		if !req.From.IsZero() {
-			key = runs.ScheduledKey(req.From)
+	isExtraRun := req.From.IsZero()
+
+	// A scheduler must be there to take the triggers.
+	schedule := parse(cond.job.expr())
+	sites := liveSites(live.index().schedulersOf(req.Lease))
+	if schedule == nil || len(sites) == 0 {
+		key := runs.ScheduledKey(req.From)
+		if isExtraRun {
+			key = runs.ManualPrefix + id
 		}
 		return nil, errs.Errorf(leases.ErrInvalid, "no coordd cron is running job %q; start one, or run the job "+
 			"yourself with coordd run %[1]q --once %s -- COMMAND", req.Lease, key)
-	case req.Site != "" && !slices.Contains(sites, req.Site):
+	}
+	if req.Site != "" && !slices.Contains(sites, req.Site) {
 		return nil, errs.Errorf(leases.ErrInvalid,
 			"no coordd cron is running job %q at site %.64q; coordd job show lists its sites", req.Lease, req.Site)
-	case req.From.IsZero():
+	}
+
+	if isExtraRun {
 		return []runs.Trigger{{ID: id, Key: runs.ManualPrefix + id, At: now, Site: req.Site}}, nil
-	case now.Sub(req.From) > s.cfg.Retention:
+	}
+
+	if now.Sub(req.From) > s.cfg.Retention {
 		return nil, errs.Errorf(leases.ErrInvalid, "records from before %s may have expired, so a completed time "+
 			"could run again; to accept that, use coordd run --once", runs.ScheduledKey(now.Add(-s.cfg.Retention)))
 	}
 
-	for _, at := range c.job.between(req.From, req.To, runs.MaxTriggers+1) {
-		t := runs.Trigger{ID: id, Key: runs.ScheduledKey(at), At: now, Site: req.Site}
+	// Ask for one time more than the queue holds, so that a longer range is refused and not cut short.
+	var triggers []runs.Trigger
+	for _, at := range cond.job.between(req.From, req.To, runs.MaxTriggers+1) {
+		key := runs.ScheduledKey(at)
 		if at.After(now) {
 			return nil, errs.Errorf(leases.ErrInvalid, "the time %s has not come; the latest one is %s",
-				t.Key, runs.ScheduledKey(schedule.Latest(now)))
+				key, runs.ScheduledKey(schedule.Latest(now)))
 		}
-		all = append(all, t)
+
+		triggers = append(triggers, runs.Trigger{ID: id, Key: key, At: now, Site: req.Site})
 	}
-	if all == nil {
+	if len(triggers) == 0 {
 		return nil, errs.Errorf(leases.ErrInvalid,
 			"job %q was not scheduled then; give a date, or a time that coordd job runs lists", req.Lease)
 	}
-	return all, s.checkStartable(ctx, req.Lease, c, all)
+
+	return triggers, s.checkStartable(ctx, req.Lease, cond, triggers)
 }
 
 // liveSites returns the site of each live scheduler.
-func liveSites(schedulers []scheduler) (sites []string) {
-	for _, p := range schedulers {
-		if p.Phase.Live() {
-			sites = append(sites, p.owner.Site)
+func liveSites(schedulers []scheduler) []string {
+	var sites []string
+	for _, process := range schedulers {
+		if process.Phase.Live() {
+			sites = append(sites, process.owner.Site)
 		}
 	}
 	return sites
 }
 
-// checkStartable fails if one of the triggers' times needs a clear. It names the latest, so that the operator knows
-// where a range can begin.
-func (s *Store) checkStartable(ctx context.Context, lease string, c conditions, triggers []runs.Trigger) error {
+// checkStartable fails if one of the triggers' times starts only after a clear, because its record
+// may have been evicted or lost. It names the latest, so that the operator knows where a range can
+// begin.
+func (s *Store) checkStartable(ctx context.Context, lease string, cond conditions, triggers []runs.Trigger) error {
 	var needed [buckets]bool
 	for _, t := range triggers {
 		needed[bucketOf(t.Key)] = true
@@ -174,18 +236,19 @@ func (s *Store) checkStartable(ctx context.Context, lease string, c conditions, 
 	}
 
 	for _, t := range slices.Backward(triggers) {
-		switch r := loaded[bucketOf(t.Key)].get(t.Key); {
-		case r.Outcome == runs.Evicted:
+		run := loaded[bucketOf(t.Key)].get(t.Key)
+		if run.Outcome == runs.Evicted {
 			return errEvicted(lease, t.Key)
-		case r.Outcome != runs.Completed && c.needsClear(t.Key, r):
+		}
+		if run.Outcome != runs.Completed && cond.needsClear(t.Key, run) {
 			return errNeedsClear(lease, t.Key)
 		}
 	}
-
 	return nil
 }
 
-// advanceTriggers removes the job's first trigger if that is done. Each scheduler calls it between its runs.
+// advanceTriggers removes the job's first trigger if that is done or can no longer run. It returns
+// the job after that. Each scheduler causes a call between its runs, through SetSchedule.
 func (s *Store) advanceTriggers(ctx context.Context, lease string, j job) (job, error) {
 	if len(j.Triggers) == 0 {
 		return j, nil
@@ -206,15 +269,16 @@ func (s *Store) advanceTriggers(ctx context.Context, lease string, j job) (job, 
 	return j, nil
 }
 
-// dropIfSiteLost removes the triggers for a site that cannot run them, because they would hold up all later ones.
+// dropIfSiteLost removes the triggers for a site that has no live scheduler, because they would hold
+// up all later ones.
 func (s *Store) dropIfSiteLost(ctx context.Context, lease string, j job, site string) (job, error) {
 	live, err := s.loadSchedulers(ctx)
 	if err != nil {
 		return j, err
 	}
 
-	mayRun := func(p scheduler) bool { return p.owner.Site == site && p.Phase.Live() }
-	if slices.ContainsFunc(live.index()(lease), mayRun) {
+	sites := liveSites(live.index().schedulersOf(lease))
+	if slices.Contains(sites, site) {
 		return j, nil
 	}
 
@@ -223,6 +287,7 @@ func (s *Store) dropIfSiteLost(ctx context.Context, lease string, j job, site st
 	})
 }
 
+// removeTrigger removes a trigger if it is still the first. Another site may have removed it already.
 func (s *Store) removeTrigger(ctx context.Context, lease, id, key string) (job, error) {
 	return s.changeJob(ctx, lease, func(j *job) {
 		if j.nextTriggerIs(id, key) {
@@ -233,83 +298,4 @@ func (s *Store) removeTrigger(ctx context.Context, lease, id, key string) (job, 
 
 func (j *job) nextTriggerIs(id, key string) bool {
 	return len(j.Triggers) > 0 && j.Triggers[0].ID == id && j.Triggers[0].Key == key
-}
-
-// Cancel implements runs.Backend.
-func (s *Store) Cancel(ctx context.Context, lease string) (c runs.Cancellation, _ error) {
-	if err := leases.ValidateName(lease); err != nil {
-		return c, err
-	}
-
-	ctx, cancel := beginRequest(ctx)
-	defer cancel()
-	holder, err := s.state(ctx, lease) // without a serving node, the attempt could not be stopped
-	if err != nil {
-		return c, err
-	}
-	// The queue goes first, or a trigger could restart the key (O8).
-	if _, err := s.changeJob(ctx, lease, func(j *job) { c.Triggers, j.Triggers = len(j.Triggers), nil }); err != nil {
-		return c, err
-	}
-
-	_, e, err := s.loadKnown(ctx, lease)
-	if err != nil {
-		return c, err
-	}
-
-	key := e.keyToCancel(holder)
-	if key == "" {
-		return c, nil
-	}
-
-	var old runs.Run
-	for err = arbiter.ErrConflict; errors.Is(err, arbiter.ErrConflict); {
-		old, c.Run, err = s.tryCancel(ctx, lease, key, holder)
-	}
-	if err != nil || c.Run.Outcome == "" {
-		return c, err
-	}
-
-	hasResult := old.Outcome == runs.Failed || old.Outcome == runs.Interrupted
-	c.Stopping = !hasResult && (holder.HeldWith(old.Token) || old.Token > holder.Token)
-	if c.Stopping {
-		err = s.cfg.Break(ctx, leases.Ref{Name: lease, Token: old.Token})
-	}
-
-	_ = s.updateList(ctx, listChange{lease: lease, run: c.Run})
-	if errors.Is(err, leases.ErrNotHeld) {
-		c.Stopping = false
-	} else if err != nil {
-		return c, errs.Errorf(leases.ErrUnknownOutcome, "key %q is canceled, but may still be running: %v", key, err)
-	}
-	return c, nil
-}
-
-// keyToCancel returns the latest key that is running or may be retried. Otherwise it returns the key of the latest
-// attempt, which may have been given up, or "".
-func (e *summary) keyToCancel(holder leases.State) string {
-	all := runsOf(e.Recent)
-	slices.SortStableFunc(all, func(a, b runs.Run) int { return cmp.Compare(b.Token, a.Token) })
-	for i, r := range all {
-		open := !r.Outcome.Final() && r.Outcome != runs.Cleared && !ended(r).GaveUp()
-		if r.Outcome != runs.Completed && holder.HeldWith(r.Token) ||
-			open && (i == 0 || toMillis(runs.ScheduledTime(r.Key)) > e.LastCompleted) {
-			return r.Key
-		}
-	}
-	return cmp.Or(all...).Key
-}
-
-// tryCancel returns a key's record, and the canceled run if there is one. It may return arbiter.ErrConflict.
-func (s *Store) tryCancel(ctx context.Context, lease, key string, holder leases.State) (old, r runs.Run, _ error) {
-	b, err := s.load(ctx, lease, bucketOf(key))
-	switch old = b.get(key); {
-	case old.Outcome == runs.Canceled && holder.HeldWith(old.Token): // an earlier call may not have stopped it
-		return old, old, err
-	case err != nil || old.Outcome != runs.Started && old.Outcome != runs.Failed && old.Outcome != runs.Interrupted:
-		return old, r, err
-	}
-	r = old
-	r.Outcome, r.FinishedAt, r.ExitCode = runs.Canceled, cmp.Or(old.FinishedAt, s.now()), 0
-	return old, r, s.save(ctx, b, r)
 }
