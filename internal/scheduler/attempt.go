@@ -11,13 +11,19 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
-// briefTimeout limits the calls that delay a stop. A later start or check finds out what they would have.
+// This file handles one attempt at a key that the plan has chosen. The worker acquires the job's
+// lease, calls back to record the start in the cluster, and does the work. Its result then decides
+// whether the plan moves on, retries the key or waits for an operator.
+
+// briefTimeout limits the calls that would delay a stop. They can be cut short, because a later start
+// or check learns the same from the records.
 const briefTimeout = 3 * time.Second
 
 var (
 	// errKeyRefused means that the cluster rejected a key, such as a time from before a loss of records.
 	errKeyRefused = errors.New("key refused")
 
+	// errSuspended means that a key was chosen so long ago that its record may have expired since.
 	errSuspended = errors.New("this process was suspended for too long")
 )
 
@@ -28,11 +34,12 @@ func (s *Scheduler) attempt(ctx context.Context, t task) error {
 		s.cfg.Infof("cron %s: key %q was triggered", s.cfg.Name, t.key)
 	}
 
-	// The wait ends at the next time, so that the plan can drop this one.
+	// Stop waiting for the lease at the next scheduled time, so that the plan can drop this one.
 	untilNext := time.Until(s.cfg.Schedule.Next(time.Now()))
 	wait := max(untilNext.Round(time.Second), s.cfg.Timeout)
 
-	// After this, another site may have completed the key, and its record may have expired.
+	// If this host is suspended beyond staleAt, another site may have completed the key, and that
+	// record may have expired. A start would then repeat the work.
 	staleAt := s.cfg.Clock.Now().Add(wait + runs.MinRetention)
 
 	result := s.worker.Attempt(ctx, Attempt{
@@ -48,6 +55,7 @@ func (s *Scheduler) attempt(ctx context.Context, t task) error {
 		},
 	})
 
+	// Only the record says whether that was the last attempt, and when the retry is due.
 	if result.Outcome == Failed || result.Outcome == Interrupted {
 		result.Run = s.recordAfter(ctx, result.Run)
 	}
@@ -56,14 +64,17 @@ func (s *Scheduler) attempt(ctx context.Context, t task) error {
 	return s.handleResult(ctx, t, result)
 }
 
-// start records the start of t within the policy's limits. The lease keeps other schedulers from starting an attempt
-// between its calls.
+// start records the start of t within the policy's limits. The worker holds the lease, which keeps
+// other schedulers from starting an attempt between the check and the start.
 func (s *Scheduler) start(ctx context.Context, t task, record StartFunc) (runs.Run, bool, error) {
-	// A later time may have completed during the wait for the lease.
+	// A later time may have completed during the wait for the lease. A trigger runs regardless.
 	if !t.triggered {
 		later, found, err := s.overtaken(ctx, runs.ScheduledTime(t.key))
-		if err != nil || found {
-			return later, false, err
+		if err != nil {
+			return runs.Run{}, false, err
+		}
+		if found {
+			return later, false, nil
 		}
 	}
 
@@ -80,87 +91,102 @@ func isInvalid(err error) bool {
 		!errs.IsAny(err, leases.ErrLost, leases.ErrUnauthenticated, leases.ErrDenied)
 }
 
-// recordAfter returns a key's record after an attempt that did not complete it. If that cannot be read, the attempt
-// counts as interrupted, and the next start returns the record.
+// recordAfter returns a key's record after an attempt that did not complete it. If that cannot be
+// read, the attempt counts as interrupted, and the next start returns the record.
 func (s *Scheduler) recordAfter(ctx context.Context, attempt runs.Run) runs.Run {
 	ctx, cancel := context.WithTimeout(ctx, briefTimeout)
 	defer cancel()
 
 	attempt.Outcome = runs.Interrupted
-	r, _ := reread(ctx, s.client, s.cfg.Name, attempt)
-	return r
+	run, _ := reread(ctx, s.client, s.cfg.Name, attempt)
+	return run
 }
 
-// notify passes on a result that may need a hook.
-func (s *Scheduler) notify(t task, r Result) {
-	event := Event{Run: r.Run, TriggeredAt: t.trigger.At}
-	switch {
-	case r.Outcome == Completed:
+// notify passes on a result that may need a hook. A success goes straight to the hooks. Anything else
+// goes to the monitor, which makes sure that only one site reports it.
+func (s *Scheduler) notify(t task, result Result) {
+	event := Event{Run: result.Run, TriggeredAt: t.trigger.At}
+
+	if result.Outcome == Completed {
 		event.Run.Outcome = runs.Completed
 		s.hooks.add(event)
-	case r.Outcome.ran(), t.triggered && r.Run.GaveUp(): // the monitor finds scheduled times itself
+		return
+	}
+
+	// The monitor finds scheduled times by itself, but not a trigger that another site has given up.
+	triggerGivenUp := t.triggered && result.Run.GaveUp()
+	if result.Outcome.ran() || triggerGivenUp {
 		s.monitor.attemptEnded(event)
 	}
 }
 
 // handleResult updates the plan, and logs what follows. It returns an error if Run must end with it.
-func (s *Scheduler) handleResult(ctx context.Context, t task, r Result) error {
+func (s *Scheduler) handleResult(ctx context.Context, t task, result Result) error {
 	name := s.cfg.Name
 
 	switch {
-	case r.Outcome == Skipped:
+	case result.Outcome == Skipped:
 		s.plan.finish(t)
 
-	case r.Outcome == Completed && r.Err != nil:
-		s.cfg.Warnf("cron %s: completed key %q with an error: %s", name, t.key, errs.OneLine(r.Err))
+	case result.Outcome == Completed && result.Err != nil:
+		s.cfg.Warnf("cron %s: completed key %q with an error: %s", name, t.key, errs.OneLine(result.Err))
 		s.plan.finish(t)
 
-	case r.Outcome == Completed:
+	case result.Outcome == Completed:
 		s.cfg.Infof("cron %s: completed key %q", name, t.key)
 		s.plan.finish(t)
 
-	case r.Fatal, r.Outcome.ran() && s.worker.Stopping():
-		return r.Err
+	case result.Fatal:
+		return result.Err
 
-	case r.Outcome == Held && s.plan.expired(t, time.Now()): // the monitor reports it unless the holder completes it
+	case result.Outcome.ran() && s.worker.Stopping():
+		return result.Err // the caller must learn that it leaves work unfinished
 
-	case r.Outcome == Held: // it queues again at once, in case the holder fails
+	case result.Outcome == Held && s.plan.expired(t, time.Now()):
+		// The plan will choose a later time. The monitor reports this one, unless the holder completes it.
+
+	case result.Outcome == Held:
+		// The plan is unchanged, so the worker queues for the lease again, in case the holder fails.
 		s.cfg.Infof("cron %s: key %q is still waiting for the lease; see coordd lease get %[1]s", name, t.key)
 
-	case errors.Is(r.Err, runs.ErrPaused):
-		s.awaitOperator(ctx, r.Err)
+	case errors.Is(result.Err, runs.ErrPaused):
+		s.awaitOperator(ctx, result.Err)
 
-	case r.Run.Outcome == runs.Canceled:
+	case result.Run.Outcome == runs.Canceled:
 		s.cfg.Warnf("cron %s: stopped key %q, because it was canceled", name, t.key)
 		s.plan.finish(t)
 
-	case errors.Is(r.Err, errKeyRefused):
-		s.cfg.Warnf("cron %s: cannot start key %q: %s", name, t.key, errs.OneLine(r.Err))
+	case errors.Is(result.Err, errKeyRefused):
+		s.cfg.Warnf("cron %s: cannot start key %q: %s", name, t.key, errs.OneLine(result.Err))
 		s.plan.postpone(t, time.Now())
 
 	case !s.worker.Stopping():
-		s.retryOrGiveUp(t, r)
+		s.retryOrGiveUp(t, result)
 	}
 	return nil
 }
 
 // retryOrGiveUp handles a try that did not complete t.
-func (s *Scheduler) retryOrGiveUp(t task, r Result) {
-	cause := fmt.Sprintf("key %q is not completed: %s", t.key, errs.OneLine(r.Err))
-	refused := r.Outcome == NotStarted && errors.Is(r.Err, runs.ErrNotRetried)
+func (s *Scheduler) retryOrGiveUp(t task, result Result) {
+	// The cluster refuses a start if the key has no attempts left, or after a failure that this
+	// scheduler has not waited for. The earlier attempt is then the cause.
+	refused := result.Outcome == NotStarted && errors.Is(result.Err, runs.ErrNotRetried)
+	cause := fmt.Sprintf("key %q is not completed: %s", t.key, errs.OneLine(result.Err))
 	if refused {
-		cause = r.Run.String()
+		cause = result.Run.String()
 	}
 
-	if r.Run.GaveUp() {
-		s.cfg.Warnf("cron %s: %s; giving up after attempt %d", s.cfg.Name, cause, r.Run.Attempt)
+	if result.Run.GaveUp() {
+		s.cfg.Warnf("cron %s: %s; giving up after attempt %d", s.cfg.Name, cause, result.Run.Attempt)
 		s.plan.finish(t)
 		return
 	}
 
+	// After an attempt at any site, its record determines the delay. Otherwise the start itself failed.
 	var wait time.Duration
-	if refused || r.Outcome.ran() {
-		wait = s.plan.retry(t, r.Run, r.Outcome.ran(), time.Now())
+	ranHere := result.Outcome.ran()
+	if refused || ranHere {
+		wait = s.plan.retry(t, result.Run, ranHere, time.Now())
 	} else {
 		wait = s.plan.backOff(t, time.Now())
 	}

@@ -26,61 +26,72 @@ const (
 	// flushTimeout limits how long the last heartbeat delays an exit.
 	flushTimeout = time.Second
 
-	// maxRefreshes limits the schedulers of a group that record their schedules at once. Without a limit, the calls
-	// for many jobs would time out, and their retries would keep the members overloaded.
+	// maxRefreshes limits the schedulers of a group that record their schedules at once. Without a
+	// limit, the calls for many jobs would time out, and their retries would keep the members overloaded.
 	maxRefreshes = 16
+
+	// keepRemoved is how long a removed job stays in the heartbeats. That is about as long as the cluster
+	// takes to notice an exit.
+	keepRemoved = runs.SchedulerTimeout - runs.HeartbeatInterval
 )
 
-// Group is what the schedulers of one client share. Its heartbeats tell the cluster what it knows about their jobs,
-// and the responses wake those that may have a new trigger. It is safe for concurrent use.
+// Group is what the schedulers of one client share. It is safe for concurrent use.
+//
+// The cluster needs to know which jobs have a live scheduler, and a scheduler needs to know when an
+// operator has triggered a run. A call for each job would cost too much, so the group sends one
+// heartbeat for all. That reports each job's phase, and its response says which jobs may have a new
+// trigger. A change of phase is sent early, so that operators see it at once.
+//
+// A job is active from Add. It is stopping from Drain or Remove, and draining once that has taken
+// longer than a restart should. Only Remove takes it out of the heartbeats.
 type Group struct {
 	client    Client
 	owner     leases.Owner
 	changed   chan struct{} // has an element if a change awaits its heartbeat
 	refreshes chan struct{} // has an element for each call that records a schedule
 
-	mu           sync.Mutex // guards the fields below, and the jobs
-	jobs         map[string]*groupJob
-	reloadFailed bool
-	unsent       bool          // no heartbeat has begun since the last change
-	sent         chan struct{} // closed when the first heartbeat after that change has ended; nil before any change
+	mu           sync.Mutex           // guards the fields below, and the jobs
+	jobs         map[string]*groupJob // by name
+	reloadFailed bool                 // see SetReloadFailed
+	unsent       bool                 // no heartbeat has begun since the last change
+
+	// sent is closed when the first heartbeat after the last change has ended. It is nil before any change.
+	sent chan struct{}
 }
 
 // groupJob is a job in a group's heartbeats.
 type groupJob struct {
-	definition uint32
-	blocked    bool
+	definition uint32        // see Definition
+	blocked    bool          // see Group.Block
 	stoppedAt  time.Time     // zero until Drain or Remove
 	removedAt  time.Time     // zero until Remove
-	triggered  chan struct{} // nil after it is closed, until the next watch
+	triggered  chan struct{} // from the last watch; nil before that, and once it is closed
 }
+
+func (j *groupJob) isStopped() bool { return !j.stoppedAt.IsZero() }
+
+func (j *groupJob) isRemoved() bool { return !j.removedAt.IsZero() }
 
 func (j *groupJob) phase() runs.Phase {
-	switch {
-	case j.stoppedAt.IsZero() && j.blocked:
-		return runs.PhaseBlocked
-	case j.stoppedAt.IsZero():
-		return runs.PhaseActive
-	case time.Since(j.stoppedAt) < runs.SchedulerTimeout:
-		return runs.PhaseStopping
+	if j.isStopped() {
+		if time.Since(j.stoppedAt) < runs.SchedulerTimeout {
+			return runs.PhaseStopping
+		}
+		return runs.PhaseDraining
 	}
-	return runs.PhaseDraining
+
+	if j.blocked {
+		return runs.PhaseBlocked
+	}
+	return runs.PhaseActive
 }
 
-// Definition returns a digest of what must be the same at every site: the schedule, the policy's limits, and the
-// worker's description of the work. Schedulers of different releases compare it, so its input must not change.
+// Definition returns a digest of what must be the same at every site: the schedule, the policy's
+// limits, the time limit of a run, and the worker's description of the work.
 func Definition(s *runs.Schedule, p Policy, atMost time.Duration, work ...string) uint32 {
-	text := fmt.Appendf(
-		nil,
-		"%q %d %d %t %d %d %q",
-		s.String(),
-		p.CatchUp,
-		p.Retries,
-		p.NoRetry,
-		p.RetryDelay,
-		atMost,
-		work,
-	)
+	// The digests of different releases are compared, so this text must not change.
+	const format = "%q %d %d %t %d %d %q"
+	text := fmt.Appendf(nil, format, s.String(), p.CatchUp, p.Retries, p.NoRetry, p.RetryDelay, atMost, work)
 
 	sum := sha256.Sum256(text)
 	return binary.BigEndian.Uint32(sum[:])
@@ -97,7 +108,8 @@ func NewGroup(c Client, owner leases.Owner) *Group {
 	}
 }
 
-// Add lists a job with the Definition of its next run. It must precede Scheduler.Run, and undoes Drain and Remove.
+// Add lists a job with the Definition of its next run. It must precede Scheduler.Run, and undoes
+// Drain and Remove.
 func (g *Group) Add(name string, definition uint32) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -116,8 +128,8 @@ func (g *Group) Drain(name string) {
 	g.update(name, func(j *groupJob) { j.stoppedAt = cmp.Or(j.stoppedAt, time.Now()) })
 }
 
-// Remove drains a job, and drops it after about as long as an exit takes to be noticed. While another job drains, it
-// is kept, because the process cannot be replaced until then.
+// Remove drains a job, and drops it after about as long as an exit takes to be noticed. While another
+// job drains, it is kept, because the process cannot be replaced until then.
 func (g *Group) Remove(name string) {
 	g.update(name, func(j *groupJob) {
 		j.removedAt = time.Now()
@@ -134,8 +146,8 @@ func (g *Group) SetReloadFailed(failed bool) {
 	g.markChanged()
 }
 
-// Flush waits briefly for a heartbeat with the changes so far. Call it before an exit, or the cluster would compare
-// the next process's definitions with this one's.
+// Flush waits briefly for a heartbeat with the changes so far. Call it before an exit, or the cluster
+// would compare the next process's definitions with this one's.
 func (g *Group) Flush(ctx context.Context) {
 	g.mu.Lock()
 	sent := g.sent
@@ -152,7 +164,7 @@ func (g *Group) Flush(ctx context.Context) {
 	}
 }
 
-// update changes a job, if it is listed.
+// update changes a job, if it is listed. A new phase causes an early heartbeat.
 func (g *Group) update(name string, change func(*groupJob)) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -190,8 +202,10 @@ func (g *Group) SendHeartbeats(ctx context.Context, warnf func(format string, ar
 	id := leases.NewID()
 	next := time.After(runs.HeartbeatInterval)
 	outage := outageLog{warnf: warnf}
-	var last map[string]uint32
+	var lastCounts map[string]uint32
+
 	for {
+		// Wait for the interval. A change shortens the wait.
 		select {
 		case <-ctx.Done():
 			return
@@ -210,7 +224,7 @@ func (g *Group) SendHeartbeats(ctx context.Context, warnf func(format string, ar
 
 		call, cancel := context.WithTimeout(ctx, runs.SchedulerTimeout/2)
 		started := time.Now()
-		versions, err := backend.Heartbeat(call, req)
+		counts, err := backend.Heartbeat(call, req)
 		cancel()
 		close(sent)
 		if ctx.Err() != nil {
@@ -222,8 +236,8 @@ func (g *Group) SendHeartbeats(ctx context.Context, warnf func(format string, ar
 			continue
 		}
 
-		g.wake(last, versions)
-		last = versions
+		g.wake(lastCounts, counts)
+		lastCounts = counts
 	}
 }
 
@@ -231,7 +245,7 @@ func (g *Group) SendHeartbeats(ctx context.Context, warnf func(format string, ar
 type outageLog struct {
 	warnf  func(format string, args ...any)
 	since  time.Time // the start of the first of the consecutive failures, or zero
-	logged bool
+	logged bool      // this outage has been logged
 }
 
 // record takes the start and the result of a heartbeat.
@@ -252,7 +266,8 @@ func (o *outageLog) record(started time.Time, err error) {
 	}
 }
 
-// nextHeartbeat returns a heartbeat, and a channel to close after sending it.
+// nextHeartbeat returns a heartbeat, and a channel to close after sending it. Flush waits for that
+// channel if the heartbeat is the first after a change.
 func (g *Group) nextHeartbeat(id leases.ID) (_ runs.Heartbeat, sent chan struct{}) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -278,17 +293,23 @@ func (g *Group) nextHeartbeat(id leases.ID) (_ runs.Heartbeat, sent chan struct{
 	return h, g.sent
 }
 
-// dropRemoved applies the rule of Remove. The caller holds mu.
+// dropRemoved forgets the jobs that were removed long enough ago, unless another job still drains.
+// The caller holds mu.
 func (g *Group) dropRemoved() {
 	for _, j := range g.jobs {
-		if draining := !j.stoppedAt.IsZero() && j.removedAt.IsZero(); draining {
+		if j.isStopped() && !j.isRemoved() {
 			return
 		}
 	}
 
 	maps.DeleteFunc(g.jobs, func(_ string, j *groupJob) bool {
-		return !j.removedAt.IsZero() && time.Since(j.removedAt) > runs.SchedulerTimeout-runs.HeartbeatInterval
+		return j.isRemoved() && time.Since(j.removedAt) > keepRemoved
 	})
+}
+
+// unblock undoes Block.
+func (g *Group) unblock(name string) {
+	g.update(name, func(j *groupJob) { j.blocked = false })
 }
 
 // watch returns a channel that is closed when the job may have got a trigger since this call.
@@ -298,18 +319,29 @@ func (g *Group) watch(name string) <-chan struct{} {
 	return triggered
 }
 
-func (g *Group) unblock(name string) {
-	g.update(name, func(j *groupJob) { j.blocked = false })
-}
-
-func (g *Group) wake(last, versions map[string]uint32) {
+// wake closes the channels from watch. The response to a heartbeat has a count for each job, which
+// changes when the job may have got a trigger.
+func (g *Group) wake(lastCounts, counts map[string]uint32) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
 	for name, j := range g.jobs {
-		if j.triggered != nil && versions[name] != last[name] {
+		if j.triggered != nil && counts[name] != lastCounts[name] {
 			close(j.triggered)
 			j.triggered = nil
 		}
 	}
 }
+
+// beginRefresh waits until a scheduler may record its schedule. It returns false if ctx ends first.
+// After true, the caller must call endRefresh.
+func (g *Group) beginRefresh(ctx context.Context) bool {
+	select {
+	case g.refreshes <- struct{}{}:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+func (g *Group) endRefresh() { <-g.refreshes }

@@ -11,6 +11,9 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
+// This file calls a job's hooks: the user's callbacks for a key that has completed, or that was given
+// up or missed. A hook may be slow, as when it sends an alert, so events wait in a bounded queue.
+
 // maxQueuedHooks limits the events that wait for a slow hook of one job.
 const maxQueuedHooks = 32
 
@@ -27,23 +30,25 @@ type Event struct {
 
 // Message describes the event in one line, for the job with the given name and time zone.
 func (e Event) Message(name string, zone *time.Location) string {
-	r := e.Run
-	if at := runs.ScheduledTime(r.Key); !at.IsZero() {
-		r.Key = at.In(zone).Format(time.RFC3339)
+	run := e.Run
+	key := run.Key
+	if at := runs.ScheduledTime(key); !at.IsZero() {
+		key = at.In(zone).Format(time.RFC3339)
 	}
 
 	var text string
 	switch {
 	case e.Unconfirmed != nil:
-		text = fmt.Sprintf("%s may have missed %s: %s", name, r.Key, errs.OneLine(e.Unconfirmed))
-	case r.Outcome == runs.Failed && r.ExitCode != 0:
-		text = fmt.Sprintf("%s gave up on %s: attempt %d failed with exit code %d", name, r.Key, r.Attempt, r.ExitCode)
-	case r.Outcome == runs.Failed:
-		text = fmt.Sprintf("%s gave up on %s: attempt %d failed", name, r.Key, r.Attempt)
-	case r.Outcome == runs.Interrupted:
-		text = fmt.Sprintf("%s gave up on %s: attempt %d was interrupted", name, r.Key, r.Attempt)
+		text = fmt.Sprintf("%s may have missed %s: %s", name, key, errs.OneLine(e.Unconfirmed))
+	case run.Outcome == runs.Failed && run.ExitCode != 0:
+		text = fmt.Sprintf("%s gave up on %s: attempt %d failed with exit code %d",
+			name, key, run.Attempt, run.ExitCode)
+	case run.Outcome == runs.Failed:
+		text = fmt.Sprintf("%s gave up on %s: attempt %d failed", name, key, run.Attempt)
+	case run.Outcome == runs.Interrupted:
+		text = fmt.Sprintf("%s gave up on %s: attempt %d was interrupted", name, key, run.Attempt)
 	default:
-		text = fmt.Sprintf("%s %s %s", name, r.Outcome, r.Key)
+		text = fmt.Sprintf("%s %s %s", name, run.Outcome, key)
 	}
 
 	if e.More {
@@ -54,34 +59,54 @@ func (e Event) Message(name string, zone *time.Location) string {
 
 func (e Event) isSuccess() bool { return e.Run.Outcome == runs.Completed }
 
-// hookQueue calls a job's hooks in order. It does so in the background, so that they cannot delay the job. It is safe
-// for concurrent use.
+// hookQueue calls a job's hooks in order. It does so in its own goroutine, so that they cannot delay
+// the job. It is safe for concurrent use.
 type hookQueue struct {
 	cfg   Config
-	added chan struct{} // has an element if events may have one
-	done  chan struct{} // closed when the queue is closed and empty
+	added chan struct{} // wakes the goroutine; closed when no more events can come
+	done  chan struct{} // closed after that, when the last hook has returned
 
 	mu     sync.Mutex // guards events
-	events []Event
+	events []Event    // waiting for their hooks, with the oldest first
 }
 
+// startHooks returns a queue whose hooks get ctx. A job without hooks needs no goroutine.
 func startHooks(ctx context.Context, cfg Config) *hookQueue {
 	q := &hookQueue{cfg: cfg, added: make(chan struct{}, 1), done: make(chan struct{})}
-
-	go func() {
-		defer close(q.done)
-		for range q.added {
-			for e, ok := q.take(); ok; e, ok = q.take() {
-				q.hookFor(e)(ctx, e)
-			}
-		}
-	}()
+	if q.hasHooks() {
+		go q.run(ctx)
+	}
 	return q
 }
 
-// close must follow the last call of add.
-func (q *hookQueue) close() { close(q.added) }
+func (q *hookQueue) hasHooks() bool { return q.cfg.OnSuccess != nil || q.cfg.OnFailure != nil }
 
+// run calls the hooks until the queue is closed and empty.
+func (q *hookQueue) run(ctx context.Context) {
+	defer close(q.done)
+
+	for range q.added {
+		for {
+			event, ok := q.take()
+			if !ok {
+				break
+			}
+
+			hook := q.hookFor(event)
+			hook(ctx, event)
+		}
+	}
+}
+
+// close must follow the last call of add.
+func (q *hookQueue) close() {
+	close(q.added)
+	if !q.hasHooks() {
+		close(q.done)
+	}
+}
+
+// hookFor returns nil if the job has no hook for such an event.
 func (q *hookQueue) hookFor(e Event) Hook {
 	if e.isSuccess() {
 		return q.cfg.OnSuccess
@@ -89,8 +114,7 @@ func (q *hookQueue) hookFor(e Event) Hook {
 	return q.cfg.OnFailure
 }
 
-// add queues an event, unless its hook is not set. A full queue drops its oldest success. If it has none, it merges
-// its two oldest failures.
+// add queues an event, unless its hook is not set. It never waits for a hook.
 func (q *hookQueue) add(e Event) {
 	if q.hookFor(e) == nil {
 		return
@@ -105,17 +129,20 @@ func (q *hookQueue) add(e Event) {
 		return
 	}
 
-	i := slices.IndexFunc(q.events, Event.isSuccess)
-	if i < 0 {
-		i = 0
+	// The queue is full. Failures matter more, so drop the oldest success. If there is none, drop the
+	// oldest failure, and let the next one say that it stands for more.
+	dropped := slices.IndexFunc(q.events, Event.isSuccess)
+	if dropped < 0 {
+		dropped = 0
 		q.events[1].More = true
 	}
 
 	q.cfg.Warnf("cron %s: no hook runs for key %q, because %d are waiting",
-		q.cfg.Name, q.events[i].Run.Key, maxQueuedHooks)
-	q.events = slices.Delete(q.events, i, i+1)
+		q.cfg.Name, q.events[dropped].Run.Key, maxQueuedHooks)
+	q.events = slices.Delete(q.events, dropped, dropped+1)
 }
 
+// take removes the oldest event. It returns false if there is none.
 func (q *hookQueue) take() (Event, bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -123,12 +150,14 @@ func (q *hookQueue) take() (Event, bool) {
 	if len(q.events) == 0 {
 		return Event{}, false
 	}
-	e := q.events[0]
+
+	oldest := q.events[0]
 	q.events = q.events[1:]
-	return e, true
+	return oldest, true
 }
 
-// signal leaves an element in a channel of capacity 1.
+// signal wakes the receiver of a channel of capacity 1, without blocking. Signals that it has not
+// received yet merge into one.
 func signal(c chan<- struct{}) {
 	select {
 	case c <- struct{}{}:

@@ -10,21 +10,34 @@ import (
 )
 
 const (
-	maxCatchUp = 1000
-	maxRetries = 1000
+	maxCatchUp     = 1000
+	maxRetries     = 1000
+	maxHookTimeout = time.Hour
 
-	// baseAttempts limits the attempts at a key without Retries, in case the work itself brings down its hosts.
+	// baseAttempts limits the attempts at a key without Retries. An attempt that is interrupted, as
+	// when its host crashes, is retried anyway, but the work itself may be what brings down its hosts.
 	baseAttempts = 5
 )
 
-// Policy holds a job's settings. Each field is the flag of coordd cron with the same name.
+// Policy says when a job's scheduled times start, and how often they are retried. Each field is the
+// flag of coordd cron with the same name.
+//
+// Every site runs its own scheduler for the job. The limits on attempts hold for all sites together,
+// because the cluster counts the attempts at each time in its record.
 type Policy struct {
-	StartDelay  time.Duration // after each scheduled time
-	CatchUp     int           // missed times to run before the latest one
-	Retries     int           // of a key after failures, at all sites together
-	NoRetry     bool          // not even after an interruption
-	RetryDelay  time.Duration // after the first failed attempt; it then doubles
-	HookTimeout time.Duration // for each call of a Hook, which must enforce it
+	// StartDelay is the wait after each scheduled time. It makes this site a standby for one with a
+	// shorter delay.
+	StartDelay time.Duration
+	// CatchUp is the number of missed times to run before the latest one.
+	CatchUp int
+	// Retries is how often a key is retried after failures.
+	Retries int
+	// NoRetry allows one attempt, even if that is interrupted.
+	NoRetry bool
+	// RetryDelay is the wait after the first failed attempt. It then doubles.
+	RetryDelay time.Duration
+	// HookTimeout limits each call of a Hook, which must enforce it.
+	HookTimeout time.Duration
 }
 
 // DefaultPolicy returns the defaults of every kind of job.
@@ -48,7 +61,7 @@ func (p Policy) Validate() error {
 		return leases.Invalidf("retries", p.Retries, "0 with no-retry")
 	case p.RetryDelay <= 0:
 		return leases.Invalidf("retry-delay", p.RetryDelay, "more than 0s")
-	case p.HookTimeout <= 0 || p.HookTimeout > time.Hour:
+	case p.HookTimeout <= 0 || p.HookTimeout > maxHookTimeout:
 		return leases.Invalidf("hook-timeout", p.HookTimeout, "more than 0s, and at most 1h")
 	}
 	return nil
@@ -62,20 +75,24 @@ func (p Policy) startOptions() runs.StartOptions {
 	return runs.StartOptions{MaxAttempts: uint32(baseAttempts + p.Retries), MaxFailures: uint32(1 + p.Retries)}
 }
 
-// retryDelay returns the wait after the attempt r. It depends only on the record, so it is the same at every site. The
-// delays together fit into one interval of s.
-func (p Policy) retryDelay(s *runs.Schedule, r runs.Run) time.Duration {
-	if !r.CountsAsFailure() {
+// retryDelay returns the wait after an attempt. It depends only on the record, so it is the same at
+// every site. An attempt that was stopped from outside needs no wait.
+func (p Policy) retryDelay(s *runs.Schedule, attempt runs.Run) time.Duration {
+	if !attempt.CountsAsFailure() {
 		return 0
 	}
 
-	at := cmp.Or(runs.ScheduledTime(r.Key), r.StartedAt)
+	// All delays together must fit into one interval, because the next time may replace this one.
+	at := cmp.Or(runs.ScheduledTime(attempt.Key), attempt.StartedAt)
 	limit := interval(s, at) / time.Duration(1+p.Retries)
-	return retry.Exponential(int(max(r.Failures, 1)-1), p.RetryDelay, limit)
+
+	earlierFailures := int(max(attempt.Failures, 1) - 1)
+	return retry.Exponential(earlierFailures, p.RetryDelay, limit)
 }
 
-// oldestDue returns the first time after the given one that may still run at now. It ignores StartDelay, or a standby
-// would run the times that the preferred site has dropped.
+// oldestDue returns the first scheduled time after the given one that may still run at now. Of the
+// times that have come, those are the latest and the CatchUp before it. It ignores StartDelay, or a
+// standby would run the times that the preferred site has dropped.
 func (p Policy) oldestDue(s *runs.Schedule, after, now time.Time) time.Time {
 	// Step back over the latest time, and over those to catch up on.
 	before := now
@@ -85,5 +102,6 @@ func (p Policy) oldestDue(s *runs.Schedule, after, now time.Time) time.Time {
 			break
 		}
 	}
+
 	return s.Next(latest(after, before, now.Add(-maxAge)))
 }
