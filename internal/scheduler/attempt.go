@@ -113,7 +113,7 @@ func (s *Scheduler) notify(t task, result Result) {
 		return
 	}
 
-	// The monitor finds scheduled times by itself, but not a trigger that another site has given up.
+	// The monitor finds scheduled times by itself, but may miss a trigger that another site gave up.
 	triggerGivenUp := t.triggered && result.Run.GaveUp()
 	if result.Outcome.ran() || triggerGivenUp {
 		s.monitor.attemptEnded(event)

@@ -17,7 +17,8 @@ type Client interface {
 	// SetSchedule records a job's schedule, and returns the job. started is Config.Started.
 	SetSchedule(ctx context.Context, name string, s *runs.Schedule, started time.Time) (runs.Job, error)
 
-	// GetRun returns the record of a key's latest attempt, or zero if there is none.
+	// GetRun returns the record of a key's latest attempt, or zero if there is none. While the job is
+	// paused, it may also return runs.ErrPaused.
 	GetRun(ctx context.Context, name, key string) (runs.Run, error)
 
 	// Runs returns the cluster's service for the remaining calls.

@@ -3,6 +3,7 @@
 package runs
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -219,6 +220,13 @@ type JobList struct {
 	// Unscheduled needs attention. A client gets that of its own schedulers. If it may read all names and gives no
 	// prefix, it gets that of all.
 	Unscheduled []Unscheduled
+}
+
+// ApplyPause returns j with the pause of all jobs in place of its own, if all are paused. Call it
+// before Job.State or Job.Problems to have those reflect that pause.
+func (l JobList) ApplyPause(j Job) Job {
+	j.Pause = cmp.Or(l.Pause, j.Pause)
+	return j
 }
 
 // ScheduleRequest gives a job its schedule. If that is new to the job, the other fields decide its first time.

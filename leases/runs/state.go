@@ -137,7 +137,7 @@ const (
 	StateOK           State = "ok"
 )
 
-// State returns the state of j. It does not reflect JobList.Pause.
+// State returns the state of j. It does not reflect JobList.Pause; see JobList.ApplyPause.
 func (j Job) State() State {
 	switch {
 	case j.Pause.Reason != "":

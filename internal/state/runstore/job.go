@@ -25,7 +25,7 @@ const recentChange = time.Minute
 //
 // The register exists from the job's first start or schedule. Any member may change it, by
 // compare-and-swap. The member then copies jobState into the list of jobs, which is a cache for
-// display. That copy may lag or be lost, so a start reads only this register.
+// display. That copy may lag or be lost, so no start depends on it.
 //
 // Times that are integers are in Unix milliseconds, and 0 means none.
 type job struct {

@@ -61,7 +61,7 @@ type heartbeat struct {
 	Jobs  []byte       `json:"jobs"` // shortIDSize bytes for each job
 	At    int64        `json:"at"`   // when a member got it, in Unix milliseconds
 
-	// A member of an older release drops the fields below when it writes.
+	// A member of an older release may drop the fields below when it writes.
 	Reports      []byte   `json:"reports,omitempty"` // reportSize bytes for each job, in the order of Jobs
 	ReloadFailed bool     `json:"reload_failed,omitempty"`
 	Client       string   `json:"client,omitempty"` // the sender's subject; only with Denied or Blocked

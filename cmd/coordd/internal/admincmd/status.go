@@ -117,8 +117,8 @@ func (v *statusView) addJobs(ctx context.Context, records runs.Backend) {
 	health.ExceptJobs(v.verdict.Survival, list.Jobs)
 	counts := map[runs.State]int{}
 	for _, j := range list.Jobs {
-		j.Pause = cmp.Or(list.Pause, j.Pause)
-		counts[j.State()]++
+		state := list.ApplyPause(j).State()
+		counts[state]++
 	}
 
 	for _, state := range slices.Sorted(maps.Keys(counts)) {

@@ -41,7 +41,7 @@ denies them, follow the table. With PREFIX, only those of your own client do.`,
 				list, err = c.Runs().Jobs(ctx, cli.OptionalArg(args))
 				view := jobsView{Jobs: []jobView{}, Pause: list.Pause, Unscheduled: list.Unscheduled}
 				for _, j := range list.Jobs {
-					view.Jobs = append(view.Jobs, viewJob(runs.JobDetails{Job: j}, list.Pause))
+					view.Jobs = append(view.Jobs, viewJob(runs.JobDetails{Job: j}, list))
 				}
 				return view, err
 			})
@@ -92,7 +92,7 @@ runs and last failure. That includes the output if the job runs with --keep-outp
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return op.PrintCall(cmd, func(ctx context.Context, c *transport.Conn) (cli.Document, error) {
 				j, err := c.Runs().GetJob(ctx, args[0])
-				return viewJob(j, runs.Pause{}), err
+				return viewJob(j, runs.JobList{}), err
 			})
 		},
 	})
@@ -106,10 +106,10 @@ type jobView struct {
 	format timeFormat
 }
 
-// viewJob takes the pause of all jobs.
-func viewJob(j runs.JobDetails, all runs.Pause) jobView {
-	effective := j.Job
-	effective.Pause = cmp.Or(all, j.Pause)
+// viewJob describes a job of the list. That is zero for a job from GetJob, which already has any
+// pause of all jobs.
+func viewJob(j runs.JobDetails, list runs.JobList) jobView {
+	effective := list.ApplyPause(j.Job)
 	return jobView{j, effective.State(), append([]string{}, effective.Problems()...), formatFor(j.Job)}
 }
 

@@ -14,7 +14,7 @@ func TestRowOfAFailingJobShowsTheFailure(t *testing.T) {
 		{Key: "today", Outcome: runs.Completed, Attempt: 1, Token: 1},
 		{Key: "backfill", Outcome: runs.Failed, Attempt: 1, Token: 2, ExitCode: 3},
 	}}
-	got := strings.Join(jobsView{}.row(viewJob(runs.JobDetails{Job: j}, runs.Pause{})), "|")
+	got := strings.Join(jobsView{}.row(viewJob(runs.JobDetails{Job: j}, runs.JobList{})), "|")
 	if !strings.Contains(got, "|FAILING|-|-|backfill|failed (exit 3)|") {
 		t.Errorf("got %q, want the failed backfill", got)
 	}
@@ -23,7 +23,7 @@ func TestRowOfAFailingJobShowsTheFailure(t *testing.T) {
 func TestShowQuotesAFailuresOutput(t *testing.T) {
 	f := runs.Failure{Run: runs.Run{Key: "k"}, Output: "state  ok\n\x1b[2J"}
 	var got strings.Builder
-	viewJob(runs.JobDetails{LastFailure: f}, runs.Pause{}).WriteText(&got)
+	viewJob(runs.JobDetails{LastFailure: f}, runs.JobList{}).WriteText(&got)
 	if want := "\n  | state  ok\n  | \"\\x1b[2J\"\n"; !strings.HasSuffix(got.String(), want) {
 		t.Errorf("got %q, want it to end with %q", &got, want)
 	}
@@ -36,7 +36,7 @@ func TestOnlyASiteWithASchedulerIsUp(t *testing.T) {
 		{Name: "c"},
 	}}
 
-	got := jobsView{}.row(viewJob(runs.JobDetails{Job: j}, runs.Pause{}))
+	got := jobsView{}.row(viewJob(runs.JobDetails{Job: j}, runs.JobList{}))
 	if want := "a up, b external, c LOST"; !slices.Contains(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
