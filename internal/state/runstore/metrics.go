@@ -28,14 +28,10 @@ func jobDesc(name, help string) *prometheus.Desc {
 
 var (
 	lastSuccessDesc = jobDesc("last_success_timestamp_seconds", "When a key of the job was last completed, or 0.")
-	lastMissedDesc  = jobDesc(
-		"last_missed_timestamp_seconds",
-		"The latest missed time among the job's recent runs, or 0.",
-	)
-	overdueDesc = jobDesc(
-		"overdue",
-		"1 if the job's latest scheduled time is late, and neither completed nor running.",
-	)
+	lastMissedDesc  = jobDesc("last_missed_timestamp_seconds",
+		"The latest missed time among the job's recent runs, or 0.")
+	overdueDesc = jobDesc("overdue",
+		"1 if the job's latest scheduled time is late, and neither completed nor running.")
 	failingDesc     = jobDesc("failing", "1 if the job's latest attempt that has ended failed or was interrupted.")
 	pausedDesc      = jobDesc("paused", "1 if a fault has paused the job until an operator resumes it.")
 	runningDesc     = jobDesc("running_seconds", "How long the job's current attempt has run, or 0.")
