@@ -212,6 +212,7 @@ func TestSchedulersThatDisagreeAreReported(t *testing.T) {
 func TestEachNightRunsOnceWhenTheScheduleChanges(t *testing.T) {
 	for name, tt := range map[string]struct{ calls, want string }{
 		"earlier, and called late": {"1 03:00 0 3 * * *; 2 02:09 0 2 * * *; 2 03:00 0 2 * * *", "1 03:00, 2 02:00"},
+		"earlier, in time":         {"1 03:00 0 3 * * *; 1 12:00 0 2 * * *; 2 02:00 0 2 * * *", "1 03:00, 2 02:00"},
 		"later, on the same night": {"1 02:00 0 2 * * *; 1 02:39 30 2 * * *; 2 02:30 30 2 * * *", "1 02:00, 2 02:30"},
 		"later, on the next night": {
 			"1 02:00 0 2 * * *; 2 03:00 0 3 * * *; 3 03:00 0 3 * * *", "1 02:00, 2 02:00, 3 03:00",
