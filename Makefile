@@ -182,6 +182,10 @@ test-upgrade: deps proto-compatibility ## upgrade a loaded cluster from the comm
 proto-compatibility:
 	$(STEP) 'protos against the baseline' bash -o pipefail -c 'scripts/baseline transport/api | $(TOOL) buf breaking transport/api --against "-#format=tar,subdir=transport/api"'
 
+.PHONY: api-diff
+api-diff: ## list the changes to the supported Go API since BASE (default: the commit in tests/baseline)
+	@scripts/api-diff $(BASE)
+
 .PHONY: soak
 soak: deps cross generate-check proto-compatibility test-full test-kubernetes release-check bench-smoke fuzz ## run full seed counts, long drills and fuzzing (hours)
 

@@ -241,8 +241,10 @@ func (a *authorityDriver) report() {
 	if err != nil {
 		a.storeState("waiting: " + line)
 	}
-	// The text of a failed read differs from one attempt to the next.
-	if line == "" || line == a.logged || err != nil && a.clock.Now().Before(a.quietUntil) {
+
+	// The text of a failed read differs from one attempt to the next, so errors are limited by time.
+	failedAgain := err != nil && a.clock.Now().Before(a.quietUntil)
+	if line == "" || line == a.logged || failedAgain {
 		return
 	}
 

@@ -232,6 +232,16 @@ func includes(site, label string) bool {
 	return label == site || (site == arbiter.AWS || site == arbiter.Azure) && strings.Contains(label, site)
 }
 
+// Cloud returns the widest site that includes a site, in lower case. That of aws-eu is aws.
+func Cloud(site string) string {
+	for _, cloud := range []string{arbiter.AWS, arbiter.Azure} {
+		if includes(cloud, site) {
+			return cloud
+		}
+	}
+	return strings.ToLower(site)
+}
+
 // lossOf returns what is certainly at a site, and everything that may be there.
 func (v view) lossOf(site string) (certain, possible failure) {
 	within := func(label string) bool { return includes(site, label) }

@@ -1,7 +1,8 @@
-// Package retry computes exponential backoff delays.
+// Package retry computes exponential backoff delays, and waits for them.
 package retry
 
 import (
+	"context"
 	"math/rand/v2"
 	"time"
 )
@@ -26,4 +27,14 @@ func FullJitter(n int, base, limit time.Duration) time.Duration {
 func Refused(n int, left time.Duration) time.Duration {
 	limit := Exponential(n, time.Second, min(30*time.Second, max(left/2, time.Second)))
 	return limit/2 + rand.N(limit/2)
+}
+
+// Sleep waits for d. It returns false if ctx ends first.
+func Sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+		return true
+	case <-ctx.Done():
+		return false
+	}
 }

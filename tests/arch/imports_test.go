@@ -101,7 +101,7 @@ var components = []struct{ packages, mayImport patterns }{
 		internal/nodehook internal/protocol/proof internal/state/runstore`,
 	},
 	{
-		drills, apiTypes + drills + "internal/rpc/auth internal/scheduler/clienthook " +
+		drills, apiTypes + drills + "internal/rpc/auth internal/health internal/scheduler/clienthook " +
 			"arbiter/replicated arbiter/setup client node transport transport/api/... internal/protocol/authority",
 	},
 	{"internal/config/...", apiTypes + "arbiter/... client node transport internal/rpc/auth internal/config/..."},

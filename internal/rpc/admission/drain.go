@@ -7,6 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/coordd/coordd/internal/retry"
+
 	"github.com/coordd/coordd/internal/protocol/quotas"
 )
 
@@ -35,7 +37,7 @@ func (l *ClientLimit) Drain(ctx context.Context, period time.Duration) {
 
 	for i, c := range conns {
 		due := start.Add(period * time.Duration(i) / time.Duration(len(conns)))
-		if !sleep(ctx, time.Until(due)) {
+		if !retry.Sleep(ctx, time.Until(due)) {
 			return
 		}
 
@@ -54,7 +56,7 @@ func (c *gatedConn) closeAfterCalls(ctx context.Context) {
 	for time.Now().Before(deadline) {
 		// A response is written just after its call has ended, so one check is not enough.
 		wasIdle := calls.Load() == 0
-		if !sleep(ctx, drainPoll) {
+		if !retry.Sleep(ctx, drainPoll) {
 			return
 		}
 
@@ -64,14 +66,4 @@ func (c *gatedConn) closeAfterCalls(ctx context.Context) {
 	}
 
 	c.Close()
-}
-
-// sleep reports whether d passed before ctx ended.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }

@@ -115,8 +115,11 @@ func addNamed(job Job, name *line, add func(Job) error) error {
 	return add(job)
 }
 
+// defaultShell runs the commands, as in cron.
+const defaultShell = "/bin/sh"
+
 func parseLines(text string) (lines []line) {
-	vars := map[string]string{"SHELL": "/bin/sh"}
+	vars := map[string]string{"SHELL": defaultShell}
 	names := map[string]int{}
 
 	for raw := range strings.Lines(strings.TrimLeft(text, "\ufeff")) {
@@ -203,7 +206,7 @@ func (l *line) parseJob(text string, vars map[string]string) error {
 	}
 
 	job := Job{Schedule: strings.Join(strings.Fields(m[1]), " "), Dir: vars["HOME"]}
-	job.Shell = cmp.Or(vars["SHELL"], "/bin/sh")
+	job.Shell = cmp.Or(vars["SHELL"], defaultShell) // the file may set it to ""
 	if zone := vars["CRON_TZ"]; zone != "" {
 		job.Schedule = "CRON_TZ=" + zone + " " + job.Schedule
 	}

@@ -62,13 +62,50 @@ func Summarize(rounds []Result) Summary {
 		s.Phases = append(s.Phases, summarizePhase(rounds, i))
 	}
 
-	for i := range rounds[0].Verdicts {
-		worst := slices.MaxFunc(rounds, func(a, b Result) int {
-			return cmp.Compare(severity(a.Verdicts[i].Outcome), severity(b.Verdicts[i].Outcome))
-		})
-		s.Verdicts = append(s.Verdicts, worst.Verdicts[i])
+	for _, i := range invariants {
+		if worst, ok := worstVerdict(rounds, i.Invariant); ok {
+			s.Verdicts = append(s.Verdicts, worst)
+		}
 	}
 	return s
+}
+
+// worstVerdict returns the most severe verdict on an invariant, or false if no round tested it.
+func worstVerdict(rounds []Result, i Invariant) (Verdict, bool) {
+	var all []Verdict
+	for _, r := range rounds {
+		if v, ok := findVerdict(r.Verdicts, i); ok {
+			all = append(all, v)
+		}
+	}
+	if len(all) == 0 {
+		return Verdict{}, false
+	}
+
+	bySeverity := func(a, b Verdict) int { return cmp.Compare(severity(a.Outcome), severity(b.Outcome)) }
+	return slices.MaxFunc(all, bySeverity), true
+}
+
+// AllVerdicts returns a verdict for every invariant, always in the same order, as a table needs.
+// Those that the drill does not check have the outcome NotTested.
+func (s *Summary) AllVerdicts() []Verdict {
+	var all []Verdict
+	for _, i := range invariants {
+		v, ok := findVerdict(s.Verdicts, i.Invariant)
+		if !ok {
+			v = Verdict{Invariant: i.Invariant, Name: i.name, Outcome: NotTested}
+		}
+		all = append(all, v)
+	}
+	return all
+}
+
+func findVerdict(verdicts []Verdict, i Invariant) (Verdict, bool) {
+	at := slices.IndexFunc(verdicts, func(v Verdict) bool { return v.Invariant == i })
+	if at < 0 {
+		return Verdict{}, false
+	}
+	return verdicts[at], true
 }
 
 // summarizePhase aggregates phase i over the rounds that reached it.

@@ -14,7 +14,9 @@ func TestSummarizeAggregatesRounds(t *testing.T) {
 	}
 	cut := round(20, Passed)
 	cut.Phases = cut.Phases[:1] // this round never reached the second phase
-	s := Summarize([]Result{round(50, Passed), cut, round(10, Violated), round(30, NotGuaranteed)})
+	first := round(50, Passed)
+	first.Verdicts = append(first.Verdicts, Verdict{Invariant: Schedule, Outcome: Passed}) // the others lack it
+	s := Summarize([]Result{first, cut, round(10, Violated), round(30, NotGuaranteed)})
 	if s.Name != "planned" || s.Description == "" {
 		t.Errorf("got %+v, want the scenario's description", s.Scenario)
 	}
@@ -23,6 +25,9 @@ func TestSummarizeAggregatesRounds(t *testing.T) {
 	}
 	if s.Verdicts[0].Outcome != Violated || !s.Failed() {
 		t.Errorf("got %+v, want the worst verdict", s.Verdicts)
+	}
+	if all := s.AllVerdicts(); all[1].Outcome != NotTested || all[4].Outcome != Passed {
+		t.Errorf("got %+v, want each verdict in the place of its invariant", all)
 	}
 	if len(s.Phases) != 2 || s.Phases[0].WithinLimit || !s.Phases[1].WithinLimit {
 		t.Errorf("got %+v, want only the first phase over its limit", s.Phases)

@@ -47,6 +47,7 @@ const (
 	Violated      Outcome = "violated"
 	NotGuaranteed Outcome = "not guaranteed" // the invariant does not apply in this drill
 	Inconclusive  Outcome = "inconclusive"   // the check timed out
+	NotTested     Outcome = "not tested"     // only in Summary.AllVerdicts
 )
 
 // Verdict is the result for one invariant, with supporting details.

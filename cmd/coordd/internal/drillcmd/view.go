@@ -156,10 +156,15 @@ func writeVerdicts(w io.Writer, verdicts []drill.Verdict) {
 func (v DrillView) writeOverview(w io.Writer) {
 	const head = "DRILL\tAUTHORITY\tEXCLUSION\tTOKENS\tCONTINUITY\tSCHEDULE\tWORST PHASE\tGRANT PAUSE\tLIMIT"
 	cli.WriteTable(w, head, v.Drills, func(s drill.Summary) []string {
-		cells := []string{s.Name, "-", "-", "-", "-", "-"}
-		for i, verdict := range s.Verdicts {
-			cells[1+i] = string(verdict.Outcome)
+		cells := []string{s.Name}
+		for _, verdict := range s.AllVerdicts() {
+			cell := string(verdict.Outcome)
+			if verdict.Outcome == drill.NotTested {
+				cell = "-"
+			}
+			cells = append(cells, cell)
 		}
+
 		p := s.WorstPhase()
 		limit := limitCells(p)[0]
 		if !p.WithinLimit {

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/retry"
 )
 
 const (
@@ -67,10 +68,8 @@ func (s Service) StartedWhenReady(ctx context.Context, check func(context.Contex
 			shown = status
 		}
 
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, readyPoll) {
 			return nil
-		case <-time.After(readyPoll):
 		}
 	}
 

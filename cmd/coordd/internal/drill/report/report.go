@@ -60,5 +60,6 @@ func seconds(ms int64) string {
 
 // class returns the CSS class for an outcome.
 func class(o drill.Outcome) string {
-	return cmp.Or(map[drill.Outcome]string{drill.Passed: "passed", drill.Violated: "violated"}[o], "open")
+	classes := map[drill.Outcome]string{drill.Passed: "passed", drill.Violated: "violated", drill.NotTested: "soft"}
+	return cmp.Or(classes[o], "open")
 }

@@ -5,11 +5,11 @@ import (
 	"context"
 	"log/slog"
 	"slices"
-	"strings"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/internal/faulty"
+	"github.com/coordd/coordd/internal/health"
 )
 
 // Arbiter is one member's arbiter, whose stores can be cut off. It is safe for concurrent use.
@@ -43,16 +43,8 @@ func NewArbiter(id string, replicas []replicated.Replica, log *slog.Logger) *Arb
 	return a
 }
 
-// Cloud returns the first site that is not empty. As in coordd status, case is ignored and aws-eu is a part of aws.
-func Cloud(sites ...string) string {
-	site := strings.ToLower(cmp.Or(sites...))
-	for _, cloud := range []string{arbiter.AWS, arbiter.Azure} {
-		if strings.Contains(site, cloud) {
-			return cloud
-		}
-	}
-	return site
-}
+// Cloud returns the cloud of the first site that is not empty, as coordd status sees it.
+func Cloud(sites ...string) string { return health.Cloud(cmp.Or(sites...)) }
 
 // Cut makes calls to the stores in a cloud wait for their deadline, and heals the others. cloud may be empty.
 func (a *Arbiter) Cut(cloud string) {
