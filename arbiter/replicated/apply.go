@@ -204,7 +204,7 @@ func retrying(ctx context.Context, f func(context.Context) error) error {
 			return err
 		}
 
-		sleep(ctx, retry.FullJitter(try, minChangeDelay, maxChangeDelay))
+		retry.Sleep(ctx, retry.FullJitter(try, minChangeDelay, maxChangeDelay))
 		if ctx.Err() != nil {
 			return err
 		}

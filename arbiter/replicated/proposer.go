@@ -11,6 +11,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/retry"
 )
 
 // proposer performs one Load or CompareAndSwap of a register that has a copy, called a record, in
@@ -419,16 +420,8 @@ func (p *proposer) yield(ctx context.Context) bool {
 
 	roundTrip := time.Duration(p.roundTrip.Load()) + time.Millisecond
 	jitter := rand.N(roundTrip << min(p.waits, maxWaitDoublings))
-	sleep(ctx, roundTrip+jitter)
+	retry.Sleep(ctx, roundTrip+jitter)
 	p.waits++
 
 	return true
-}
-
-// sleep waits for d or until ctx ends.
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
 }

@@ -169,8 +169,8 @@ func (le *Lessor) finishAcquire(q *waitQueue, result table.Result, err error) {
 	switch {
 	case granted:
 		pending.reply(le.completeGrant(result, pending.waited), nil)
-	case retryable && le.withdrawnError(pending) != nil:
-		pending.fail(le.withdrawnError(pending))
+	case retryable && le.isWithdrawn(pending):
+		pending.fail(attemptWithdrawn(pending.Name))
 	case retryable && pending.mayWait():
 		le.insert(q, pending)
 	case taken:

@@ -101,8 +101,8 @@ func (p *pendingAcquire) stopWaiting() { p.Wait = 0 }
 // enqueue proposes a new request if nothing is ahead of it, and otherwise queues it. If it returns
 // an error, the caller must respond with that. The caller must hold mu.
 func (le *Lessor) enqueue(pending *pendingAcquire) error {
-	if err := le.withdrawnError(pending); err != nil {
-		return err
+	if le.isWithdrawn(pending) {
+		return attemptWithdrawn(pending.Name)
 	}
 
 	q := le.queues[pending.Name]

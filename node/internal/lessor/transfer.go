@@ -91,8 +91,8 @@ func (le *Lessor) finishTransfer(q *waitQueue, result table.Result, err error) {
 		successor.reply(le.completeGrant(result, successor.waited), nil)
 	case errors.Is(err, leases.ErrUnknownOutcome): // it may hold the lease, which its retry will show
 		successor.fail(err)
-	case le.withdrawnError(successor) != nil:
-		successor.fail(le.withdrawnError(successor))
+	case le.isWithdrawn(successor):
+		successor.fail(attemptWithdrawn(successor.Name))
 	case !successor.mayWait(): // its wait ended in the meantime
 		successor.fail(&leases.UnavailableError{Reason: "the lease transfer failed"})
 	default:

@@ -63,12 +63,9 @@ func (le *Lessor) withdrawLocally(name string, key attemptKey) {
 	}
 }
 
-// withdrawnError returns an error if a request's attempt was withdrawn. The caller must hold mu.
-func (le *Lessor) withdrawnError(pending *pendingAcquire) error {
-	if !le.withdrawn.has(pending.key(), le.cfg.Clock) {
-		return nil
-	}
-	return attemptWithdrawn(pending.Name)
+// isWithdrawn reports whether a request's attempt was withdrawn. The caller must hold mu.
+func (le *Lessor) isWithdrawn(pending *pendingAcquire) bool {
+	return le.withdrawn.has(pending.key(), le.cfg.Clock)
 }
 
 // attemptWithdrawn returns the error for an acquire of name whose attempt was withdrawn.
