@@ -6,180 +6,115 @@ import (
 
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/table"
-	"github.com/coordd/coordd/leases"
 )
 
-// apply executes one step of a schedule.
+// This file carries out the steps of a schedule: faults, client requests and operator commands.
+// schedule.go describes each kind.
+//
+// Schedules are generated without regard to the cluster's state, and shrinking removes arbitrary
+// steps. Any step must therefore be valid at any time. One that makes no sense, such as the release
+// of a lease that the client does not hold, does nothing.
+
+// apply executes one step of a schedule. Most faults only record the time at which they end, and
+// the code that sends a message or runs an event compares that with the current time.
 // It is a flat switch with one case for each fault.
 //
 //gocyclo:ignore
-func (s *Sim) apply(t Step) {
+func (s *Sim) apply(step Step) {
 	if s.tracing {
-		s.lines = append(s.lines, "* "+t.String()[2:])
+		s.traceStep(step)
 	}
 
-	a := s.nodes[t.A]
-	c := s.clients[t.C]
-	until := s.now + t.For
-	switch t.Kind {
+	target := s.nodes[step.Node]
+	until := s.now + step.For
+
+	switch step.Kind {
+	// Faults of a node.
 	case Crash, Wipe:
-		s.crashUntil(a, t.Kind == Wipe, until)
+		s.crashUntil(target, step.Kind == Wipe, until)
 	case WipeAll:
 		for _, n := range s.nodes {
 			s.crashUntil(n, true, until)
 		}
 	case Pause:
-		a.pausedUntil = [classes]Time{until, until, until, until}
+		for part := range numParts {
+			target.pausedUntil[part] = until
+		}
 	case StallRaft:
-		a.pausedUntil[raftLoop] = max(a.pausedUntil[raftLoop], until)
+		extendFault(&target.pausedUntil[raftLoop], until)
 	case StallDriver:
-		a.pausedUntil[driver] = max(a.pausedUntil[driver], until)
+		extendFault(&target.pausedUntil[driver], until)
+
+	// Faults between nodes.
 	case CutNodes:
-		extendFault(&s.cut[t.A][t.B], until)
+		extendFault(&s.cut[step.Node][step.Peer], until)
 	case Partition:
-		extendFault(&s.cut[t.A][t.B], until)
-		extendFault(&s.cut[t.B][t.A], until)
+		s.partition(step.Node, step.Peer, until)
 	case Isolate:
 		for i := range s.nodes {
-			extendFault(&s.cut[t.A][i], until)
-			extendFault(&s.cut[i][t.A], until)
+			s.partition(step.Node, i, until)
 		}
 	case Split:
-		s.split(t.A, t.B, until)
+		s.split(step.Node, step.Peer, until)
+
+	// Faults between a node and the arbiter.
 	case CutArbiter:
-		extendFault(&a.arbiterCut, until)
+		extendFault(&target.arbiterCut, until)
 	case CutArbiterAll:
 		for _, n := range s.nodes {
 			extendFault(&n.arbiterCut, until)
 		}
 	case DropResponses:
-		extendFault(&a.responsesCut, until)
+		extendFault(&target.responsesCut, until)
 	case Throttle:
-		extendFault(&a.throttled, until)
+		extendFault(&target.throttled, until)
 	case Slow:
-		extendFault(&a.slow, until)
+		extendFault(&target.slow, until)
+
+	// Faults of a client.
 	case CutClient:
-		extendFault(&s.clientCut[t.C][t.A], until)
-		extendFault(&s.responsesCut[t.A][t.C], until)
+		s.partitionClient(step.Client, step.Node, until)
 	case IsolateClient:
 		for i := range s.nodes {
-			extendFault(&s.clientCut[t.C][i], until)
-			extendFault(&s.responsesCut[i][t.C], until)
+			s.partitionClient(step.Client, i, until)
 		}
 	case PauseClient:
-		extendFault(&c.pausedUntil[driver], until)
-	case RestartClient, Acquire, Release, Transfer, Withdraw:
-		s.applyClientStep(t, c)
-	default:
-		s.applyOperatorStep(t, a)
-	}
-}
-
-func extendFault(t *Time, until Time) { *t = max(*t, until) }
-
-func (s *Sim) applyClientStep(t Step, c *client) {
-	current := c.attempts[t.X]
-	switch t.Kind {
+		extendFault(&s.clients[step.Client].pausedUntil[driver], until)
 	case RestartClient:
-		c.restart()
-	case Acquire:
-		switch {
-		case c.pausedUntil[driver] > s.now:
-		case current == nil || current.ended || current.holder.Err() != nil:
-			c.begin(t.X, t.TTL, t.Waiting)
-		default:
-			current.sendAcquire() // retry
-		}
-	case Release, Transfer:
-		if current != nil && c.pausedUntil[driver] <= s.now && current.holder.Token() != 0 {
-			current.relinquish(map[StepKind]kind{Release: release, Transfer: transfer}[t.Kind])
-		}
-	case Withdraw:
-		if current != nil && c.pausedUntil[driver] <= s.now {
-			current.withdraw()
-		}
+		s.clients[step.Client].restart()
+
+	case Acquire, Release, Transfer, Withdraw:
+		s.applyClientStep(step)
+	default:
+		s.applyOperatorStep(step)
 	}
 }
 
-func (s *Sim) applyOperatorStep(t Step, a *node) {
-	switch t.Kind {
-	case MoveLeader:
-		moveLeader(a, s.nodes[t.B])
-	case Handover:
-		s.startHandover()
-	case Unpin:
-		if a.up && a.pausedUntil[driver] <= s.now {
-			a.machine.Unpin()
-			a.scheduleDrive()
-		}
-	case Pin:
-		if a.up && a.pausedUntil[driver] <= s.now {
-			a.machine.Pin()
-			a.scheduleDrive()
-		}
-	case Force:
-		s.force(a, t.For)
-	case MoveDomain:
-		if d := s.delegate(); d != nil {
-			d.handOver(a, s.nodes[t.B])
-		}
-	case ReleaseDomain:
-		if d := s.delegate(); d != nil {
-			d.releaseIfIdle()
-		}
-	case Break:
-		if held := s.fences[t.X].by; held != nil {
-			s.breakLease(held)
-		}
-	}
+// extendFault makes a fault last at least until the given time.
+func extendFault(end *Time, until Time) { *end = max(*end, until) }
+
+// partition cuts both directions between nodes a and b.
+func (s *Sim) partition(a, b int, until Time) {
+	extendFault(&s.cut[a][b], until)
+	extendFault(&s.cut[b][a], until)
 }
 
-// moveLeader transfers leadership from a to b, if Raft would allow it.
-func moveLeader(a, b *node) {
-	if v := a.server; a.up && v != nil && v.isLeader {
-		if w := b.server; w != nil && w.g == v.g && w.voter() && v.reaches(w) {
-			w.campaign(true)
-		}
-	}
+// partitionClient cuts both directions between client c and node i.
+func (s *Sim) partitionClient(c, i int, until Time) {
+	extendFault(&s.clientCut[c][i], until)
+	extendFault(&s.responsesCut[i][c], until)
 }
 
-// startHandover starts a handover on each running node that considers itself the leader.
-func (s *Sim) startHandover() {
-	for _, n := range s.nodes {
-		if v := n.server; n.up && n.pausedUntil[driver] <= s.now && v != nil && v.isLeader {
-			n.machine.Handover(n.clock(), func(error) {})
-			n.scheduleDrive()
-		}
-	}
-}
-
-// split cuts nodes a and b off from the others.
+// split cuts nodes a and b off from the others, like a site that loses its uplink.
 func (s *Sim) split(a, b int, until Time) {
+	inPair := func(i int) bool { return i == a || i == b }
+
 	for i := range s.nodes {
 		for j := range s.nodes {
-			if (i == a || i == b) != (j == a || j == b) {
+			if inPair(i) != inPair(j) {
 				extendFault(&s.cut[i][j], until)
 			}
 		}
-	}
-}
-
-// breakLease marks a lease as broken through the first node that is serving (W7).
-func (s *Sim) breakLease(a *attempt) {
-	op := table.Op{Kind: table.KindBreak, Name: leaseNames[a.name], Token: a.holder.Token()}
-	for _, n := range s.nodes {
-		switch {
-		case !n.up || n.pausedUntil[driver] > s.now:
-			continue
-		case n.lessor != nil && n.lessor.open():
-			n.lessor.propose(&op, func(table.Result, error) {})
-		case n.fallback.cfg.Epoch != 0:
-			n.fallback.submit(op, func(table.Result, error) {})
-		default:
-			continue
-		}
-		a.broken = true
-		return
 	}
 }
 
@@ -188,6 +123,7 @@ func (s *Sim) crashUntil(n *node, wipe bool, until Time) {
 	if !n.up {
 		return
 	}
+
 	n.crash(wipe)
 	generation := n.generation
 	s.at(until, nil, driver, func() {
@@ -197,32 +133,144 @@ func (s *Sim) crashUntil(n *node, wipe bool, until Time) {
 	})
 }
 
-// force wipes all takeover candidates and forces a, which must not be one, to take over.
-func (s *Sim) force(a *node, d time.Duration) {
-	if s.root.Mode != authority.Raft || slices.Contains(s.root.Candidates, a.name) {
+// applyClientStep does what an application would do through the client library.
+func (s *Sim) applyClientStep(step Step) {
+	c := s.clients[step.Client]
+	if c.paused(driver, s.now) {
 		return
 	}
 
-	for _, n := range s.nodes {
-		if slices.Contains(s.root.Candidates, n.name) {
-			s.crashUntil(n, true, s.now+3*s.lease+d)
-			if v := n.server; v != nil {
-				v.gone = true
-				n.server = nil
-				n.cluster = leases.ID{}
-			}
-		}
-	}
-	if !a.up {
-		a.start()
+	if step.Kind == Acquire && c.needsAttempt(step.Name) {
+		c.begin(step.Name, step.TTL, step.Waiting)
+		return
 	}
 
-	deadline := s.now + 3*s.lease // the operator's call times out before the others restart
-	a.after(s.lease/10, func() {
+	current := c.attempts[step.Name]
+	if current == nil {
+		return
+	}
+
+	granted := current.holder.Token() != 0
+	switch {
+	case step.Kind == Acquire:
+		current.sendAcquire() // a retry
+	case step.Kind == Withdraw:
+		current.withdraw()
+	case step.Kind == Release && granted:
+		current.relinquish(release)
+	case step.Kind == Transfer && granted:
+		current.relinquish(transfer)
+	}
+}
+
+func (s *Sim) applyOperatorStep(step Step) {
+	target := s.nodes[step.Node]
+
+	switch step.Kind {
+	case MoveLeader:
+		moveLeader(target, s.nodes[step.Peer])
+	case Handover:
+		s.startHandover()
+	case Unpin:
+		if target.active() {
+			target.machine.Unpin()
+			target.scheduleDrive()
+		}
+	case Pin:
+		if target.active() {
+			target.machine.Pin()
+			target.scheduleDrive()
+		}
+	case Force:
+		s.force(target, step.For)
+	case MoveDomain:
+		if d := s.delegate(); d != nil {
+			d.handOver(target, s.nodes[step.Peer])
+		}
+	case ReleaseDomain:
+		if d := s.delegate(); d != nil {
+			d.releaseIfIdle()
+		}
+	case Break:
+		if a := s.histories[step.Name].newestHolder; a != nil {
+			s.breakLease(a)
+		}
+	}
+}
+
+// moveLeader transfers Raft leadership from one node to another, if Raft would allow it.
+func moveLeader(from, to *node) {
+	if !from.up || !from.leads() {
+		return
+	}
+
+	if successor := to.server; from.server.canTransferTo(successor) {
+		successor.campaign(forTransfer)
+	}
+}
+
+// startHandover starts a planned change from Raft mode to fallback mode, on each active node that
+// considers itself the leader.
+func (s *Sim) startHandover() {
+	for _, n := range s.nodes {
+		if n.active() && n.leads() {
+			n.machine.Handover(n.clock(), func(error) {})
+			n.scheduleDrive()
+		}
+	}
+}
+
+// breakLease asks the first node that is serving to mark a's lease as broken, so that it can no
+// longer be renewed (W7).
+func (s *Sim) breakLease(a *attempt) {
+	op := table.Op{Kind: table.KindBreak, Name: leaseNames[a.name], Token: a.holder.Token()}
+	ignoreResult := func(table.Result, error) {}
+
+	for _, n := range s.nodes {
+		if !n.active() {
+			continue
+		}
+
+		switch {
+		case n.servesAsLeader():
+			n.lessor.propose(&op, ignoreResult)
+		case n.fallback.serving():
+			n.fallback.submit(op, ignoreResult)
+		default:
+			continue
+		}
+
+		a.broken = true
+		return
+	}
+}
+
+// force plays out the emergency for which a forced takeover exists: all nodes that may take over by
+// themselves, the candidates, are lost with their data. An operator then tells the survivor, which
+// is no candidate, to take over.
+func (s *Sim) force(survivor *node, extraDowntime time.Duration) {
+	if s.root.Mode != authority.Raft || slices.Contains(s.root.Candidates, survivor.name) {
+		return
+	}
+
+	// The operator's call times out before the candidates that crash here restart.
+	deadline := s.now + 3*s.lease
+	for _, n := range s.nodes {
+		if slices.Contains(s.root.Candidates, n.name) {
+			s.crashUntil(n, true, deadline+extraDowntime)
+			n.wipeDisk() // in case it was down already
+		}
+	}
+
+	if !survivor.up {
+		survivor.start()
+	}
+	survivor.after(s.lease/10, func() {
 		if s.now >= deadline {
 			return // the node was paused until after the timeout
 		}
-		a.machine.Force(a.clock(), true)
-		a.drive()
+
+		survivor.machine.Force(survivor.clock(), true)
+		survivor.drive()
 	})
 }

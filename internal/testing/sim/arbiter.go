@@ -8,167 +8,236 @@ import (
 	"github.com/coordd/coordd/arbiter"
 )
 
-// store simulates the arbiter: linearizable registers behind a network that drops messages and
-// delays writes past their timeouts. Register 0 is the root register. The shards and the
-// heartbeats follow.
+// store simulates the arbiter: the external store, such as DynamoDB, whose registers decide who may
+// grant leases. A register supports only a read and a compare-and-swap (CAS) on its version.
+//
+// The registers themselves are linearizable and never fail. The faults are in the network between
+// them and each node. The hardest one is a write whose sender times out: it may have been lost, may
+// have taken effect, or may still take effect much later, even after the sender has crashed. The
+// events that reach a register therefore belong to no process.
 type store struct {
-	s    *Sim
-	regs []arbiter.Register
+	sim  *Sim
+	regs []arbiter.Register // indexed by key
 
-	// Hooks for scripts. If one returns true, the write or the read's response is delayed until the
-	// script calls the given function. Node rootHiddenFrom, if not 0, cannot read the root
-	// register.
-	delayWrite     func(n *node, key int, w arbiter.Write, effect func()) bool
-	delayRead      func(n *node, key int, deliver func()) bool
-	rootHiddenFrom int
+	// Optional hooks for scripts. A hook that returns true holds back the write, or the read's
+	// response, until the script calls the given function.
+	delayWrite func(n *node, key int, w arbiter.Write, takeEffect func()) bool
+	delayRead  func(n *node, key int, deliver func()) bool
 
-	// If set, these replace direct access to the registers.
+	rootHiddenFrom *node // if not nil, this node cannot read the root register
+
+	// If set, these replace direct access to regs, so that a script can put production code in between.
 	readThrough  func(n *node, key int) (arbiter.Register, error)
 	writeThrough func(*write) error
 }
 
-const rootKey = 0
+// The root register holds the cluster's mode and epoch. It is followed by the shards, which hold the
+// leases in fallback mode, and then by one heartbeat register for each node.
+const (
+	rootKey       = 0
+	firstShardKey = 1
+)
 
-func (s *Sim) heartbeatKey(node int) int { return 1 + int(s.params.Shards.Count) + node }
+func shardKey(index int) int { return firstShardKey + index }
 
-var errUnreachable = fmt.Errorf("%w: simulated", arbiter.ErrUnreachable)
+func (s *Sim) heartbeatKey(node int) int { return firstShardKey + int(s.params.Shards.Count) + node }
 
-// load reads a register for n and passes the result to done.
-func (a *store) load(n *node, key int, done func(arbiter.Register, error)) {
-	s := a.s
+// unclaimedVersion is the version of the root register and the shards before any node has written them.
+const unclaimedVersion = 1
+
+// arbiterFaults holds the times at which the faults between one node and the arbiter end.
+type arbiterFaults struct {
+	arbiterCut   Time // requests time out, although a late write may still arrive
+	responsesCut Time // requests take effect, but their responses are lost
+	throttled    Time // requests fail at once
+	readOnly     Time // writes fail at once
+	writesLost   Time // writes time out without effect
+	slow         Time // writes time out, and arrive after a long delay
+}
+
+var (
+	errUnreachable = fmt.Errorf("%w: simulated", arbiter.ErrUnreachable)
+	errTimeout     = errors.New("timed out")
+)
+
+// load reads a register for n. It passes the result to done in a later event, unless n crashes.
+func (st *store) load(n *node, key int, done func(arbiter.Register, error)) {
+	s := st.sim
+
 	generation := n.generation
-	respond := func(d time.Duration, reg arbiter.Register, err error) {
+	respond := func(delay time.Duration, reg arbiter.Register, err error) {
 		if n.generation == generation {
-			n.after(d, func() { done(reg, err) })
+			n.after(delay, func() { done(reg, err) })
 		}
 	}
 
-	switch {
-	case s.now < n.throttled:
+	if s.now < n.throttled {
 		respond(n.latency(), arbiter.Register{}, errUnreachable)
 		return
-	case s.now < n.arbiterCut, key == rootKey && n.id == a.rootHiddenFrom && a.rootHiddenFrom != 0:
-		respond(n.timeout(), arbiter.Register{}, errUnreachable)
+	}
+	hidden := key == rootKey && n == st.rootHiddenFrom
+	if s.now < n.arbiterCut || hidden {
+		respond(n.arbiterTimeout(), arbiter.Register{}, errUnreachable)
 		return
 	}
 
 	s.after(n.latency(), nil, driver, func() {
-		reg := a.regs[key]
-		err := error(nil)
-		if a.readThrough != nil {
-			reg, err = a.readThrough(n, key)
-		}
-		if s.now < n.responsesCut || n.chance(s.p.LoseResponse) {
-			respond(n.timeout(), arbiter.Register{}, errUnreachable)
+		reg, err := st.read(n, key)
+		if st.losesResponse(n) {
+			respond(n.arbiterTimeout(), arbiter.Register{}, errUnreachable)
 			return
 		}
+
 		deliver := func() { respond(n.latency(), reg, err) }
-		if a.delayRead == nil || !a.delayRead(n, key, deliver) {
-			deliver()
+		if st.delayRead != nil && st.delayRead(n, key, deliver) {
+			return
 		}
+		deliver()
 	})
+}
+
+func (st *store) read(n *node, key int) (arbiter.Register, error) {
+	if st.readThrough != nil {
+		return st.readThrough(n, key)
+	}
+	return st.regs[key], nil
+}
+
+// losesResponse decides whether a response to n is lost.
+func (st *store) losesResponse(n *node) bool {
+	return st.sim.now < n.responsesCut || n.chance(st.sim.profile.LoseResponse)
 }
 
 // write is a CAS in flight.
 type write struct {
-	n          *node
-	generation uint32
+	node       *node
+	generation uint32 // the node's, when it sent the write
 	key        int
-	from       arbiter.Version
-	w          arbiter.Write
+	from       arbiter.Version // the version that the register must have
+	value      arbiter.Write
 	done       func(error)
 
 	deadline  Time // when the sender times out
-	completed bool // done has been called
+	completed bool // done has been called; the response and the timeout may race
 }
 
-// swap writes a register for n and passes the result to done.
-func (a *store) swap(n *node, key int, from arbiter.Version, w arbiter.Write, done func(error)) {
-	s := a.s
-	c := &write{n: n, generation: n.generation, key: key, from: from, w: w, done: done, deadline: s.now + n.timeout()}
-	if a.delayWrite != nil && a.delayWrite(n, key, w, func() { a.effect(c) }) {
-		a.timeOut(c, n.timeout())
+func (w *write) senderCrashed() bool { return w.node.generation != w.generation }
+
+// swap writes a register for n. It passes the result to done in a later event, unless n crashes.
+func (st *store) swap(n *node, key int, from arbiter.Version, value arbiter.Write, done func(error)) {
+	s := st.sim
+	w := &write{
+		node:       n,
+		generation: n.generation,
+		key:        key,
+		from:       from,
+		value:      value,
+		done:       done,
+		deadline:   s.now + n.arbiterTimeout(),
+	}
+	takeEffect := func() { st.takeEffect(w) }
+
+	if st.delayWrite != nil && st.delayWrite(n, key, value, takeEffect) {
+		st.timeOut(w)
 		return
 	}
 
-	switch late := n.chance(s.p.Late) || s.now < n.slow; {
-	case s.now < max(n.throttled, n.readOnly):
-		a.respond(c, n.latency(), errUnreachable)
-	case s.now < n.arbiterCut && n.chance(0.5):
-		a.respond(c, n.timeout(), errUnreachable) // failed to connect
-	case s.now < n.arbiterCut && !late, s.now < n.writesLost:
-		a.timeOut(c, n.timeout()) // request lost
+	late := n.chance(s.profile.LateWrite) || s.now < n.slow
+	cut := s.now < n.arbiterCut
+	lostInCut := cut && !late
+
+	// After errUnreachable, the sender knows that the write has no effect. After timeOut, it does not.
+	switch {
+	case s.now < n.throttled || s.now < n.readOnly:
+		st.respond(w, n.latency(), errUnreachable)
+	case cut && n.chance(0.5): // it failed to connect
+		st.respond(w, n.arbiterTimeout(), errUnreachable)
+	case lostInCut || s.now < n.writesLost:
+		st.timeOut(w)
 	case late:
-		a.timeOut(c, n.timeout())
-		s.after(n.latency()+time.Duration(n.rng.Int64N(int64(s.p.LateBy))), nil, driver, func() { a.effect(c) })
+		st.timeOut(w)
+		s.after(n.latency()+n.longDelay(), nil, driver, takeEffect)
 	default:
-		s.after(n.latency(), nil, driver, func() { a.effect(c) })
+		s.after(n.latency(), nil, driver, takeEffect)
 	}
 }
 
-// respond completes the write after d, unless it has completed already.
-func (a *store) respond(c *write, d time.Duration, err error) {
-	if c.n.generation != c.generation {
+// takeEffect executes a write that has reached the store, and responds. This is the write's
+// linearization point.
+func (st *store) takeEffect(w *write) {
+	err := st.compareAndSwap(w)
+
+	if st.losesResponse(w.node) {
+		st.timeOut(w)
 		return
 	}
-	c.n.after(d, func() {
-		if !c.completed {
-			c.completed = true
-			c.done(err)
-		}
-	})
+	st.respond(w, w.node.latency(), err)
 }
 
-// timeOut reports an unknown outcome after d, unless the write has completed by then.
-func (a *store) timeOut(c *write, d time.Duration) {
-	if c.n.generation != c.generation {
-		return
+func (st *store) compareAndSwap(w *write) error {
+	if st.writeThrough != nil {
+		return st.writeThrough(w)
 	}
 
-	c.n.after(d, func() {
-		if c.completed {
-			return
-		}
-		c.completed = true
-		e := &arbiter.UnknownError{Err: errTimeout}
-		if a.s.now >= c.n.arbiterCut && a.s.now >= c.n.responsesCut && c.n.chance(0.3) {
-			e.Found = a.regs[c.key] // some stores read the register after a timeout
-		}
-		c.done(e)
-	})
-}
-
-var errTimeout = errors.New("timed out")
-
-// effect applies the CAS. This is its linearization point.
-func (a *store) effect(c *write) {
-	s := a.s
-	reg := &a.regs[c.key]
-	var err error
-	if a.writeThrough != nil {
-		err = a.writeThrough(c)
-	} else if reg.Version == c.from {
-		old := *reg
-		*reg = arbiter.Register{Version: c.from + 1, Nonce: c.w.Nonce, Data: c.w.Data}
-		suffix := ""
-		if s.now > c.deadline {
-			s.counts.LateWrites++
-			suffix = ", late"
-		}
-		if s.tracing {
-			s.trace("write by %s to register %d (version %d) takes effect%s", c.n.name, c.key, reg.Version, suffix)
-		}
-		s.written(c.key, old.Data, *reg)
-	} else {
-		if c.key == rootKey && c.from == 1 {
+	s := st.sim
+	old := st.regs[w.key]
+	if old.Version != w.from {
+		if w.key == rootKey && w.from == unclaimedVersion {
 			s.counts.BootstrapConflicts++
 		}
-		err = &arbiter.ConflictError{From: c.from, Found: *reg}
+		return &arbiter.ConflictError{From: w.from, Found: old}
 	}
-	if s.now < c.n.responsesCut || c.n.chance(s.p.LoseResponse) {
-		a.timeOut(c, c.n.timeout())
+
+	reg := arbiter.Register{Version: w.from + 1, Nonce: w.value.Nonce, Data: w.value.Data}
+	st.regs[w.key] = reg
+
+	suffix := ""
+	if s.now > w.deadline {
+		s.counts.LateWrites++
+		suffix = ", late"
+	}
+	if s.tracing {
+		s.trace("write by %s to register %d (version %d) takes effect%s", w.node.name, w.key, reg.Version, suffix)
+	}
+
+	s.written(w.key, old.Data, reg)
+	return nil
+}
+
+// respond completes the write after a delay, unless it has completed by then.
+func (st *store) respond(w *write, delay time.Duration, err error) {
+	if w.senderCrashed() {
 		return
 	}
 
-	a.respond(c, c.n.latency(), err)
+	w.node.after(delay, func() {
+		if !w.completed {
+			w.completed = true
+			w.done(err)
+		}
+	})
+}
+
+// timeOut reports an unknown outcome after the node's timeout, unless the write has completed by then.
+func (st *store) timeOut(w *write) {
+	if w.senderCrashed() {
+		return
+	}
+
+	n := w.node
+	n.after(n.arbiterTimeout(), func() {
+		if w.completed {
+			return
+		}
+		w.completed = true
+
+		// Some real stores read the register after a timeout, and report what they found.
+		unknown := &arbiter.UnknownError{Err: errTimeout}
+		canRead := st.sim.now >= n.arbiterCut && st.sim.now >= n.responsesCut
+		if canRead && n.chance(0.3) {
+			unknown.Found = st.regs[w.key]
+		}
+
+		w.done(unknown)
+	})
 }

@@ -99,7 +99,7 @@ func rebootstrapWaits(s *Sim) {
 		s.leaderless(),
 		do("n0 returns", s.nodes[0].start),
 		s.lasts(8*s.lease, "n1 stays in the group", func() bool {
-			return s.nodes[1].server.g.id == s.nodes[0].server.g.id
+			return s.nodes[1].server.group.id == s.nodes[0].server.group.id
 		}),
 	)...)
 }
@@ -109,7 +109,7 @@ func rebootstrapRecheck(s *Sim) {
 	n1 := s.nodes[1]
 	s.script(stages(
 		s.leaderless(),
-		when("n1 has formed a group", func() bool { return n1.server.g.id != s.root.Group }),
+		when("n1 has formed a group", func() bool { return n1.server.group.id != s.root.Group }),
 		do("n1's Raft stalls, and n0 returns", func() {
 			n1.pausedUntil[raftLoop] = s.now + 3*s.lease/2
 			s.nodes[0].start()

@@ -6,333 +6,289 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/holder"
-	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	"github.com/coordd/coordd/tokens"
 )
 
-// client is a simulated lease client. It drives one holder.Holder per attempt.
+// client is a simulated application that acquires leases and keeps renewing them.
+//
+// The decisions that matter for safety, such as whether a response still counts and when a lease
+// ends, are made by the production state machine holder.Holder. This file does what the real client
+// library does around it: it sends requests, sets timers, retries, and switches to another node when
+// one does not help. The schedule tells it when to acquire and release.
 type client struct {
 	process
-	s        *Sim
-	id       int
-	name     string
-	rng      *rand.Rand
-	skew     skewedClock
-	session  leases.ID
-	node     int  // preferred node
-	delegate int  // the same for the delegated name, which has its own session
-	pinned   bool // never switches to another node
-	attempts [names]*attempt
+
+	sim     *Sim
+	id      int // index in Sim.clients
+	name    string
+	rng     *rand.Rand
+	skew    skewedClock
+	session leases.ID // identifies it as a holder; changes when it restarts
+
+	node         int  // index of the node that gets its requests
+	delegateNode int  // the same for the delegated name, which another node may serve
+	pinned       bool // a script keeps it on node
+
+	attempts [numNames]*attempt // the latest for each name, or nil
 }
 
-// attempt is one acquire and the lease that results from it.
+// attempt is one acquire, with all its retries, and the lease that results from it.
 type attempt struct {
-	c       *client
-	name    int
-	id      leases.ID
-	ttl     time.Duration
-	wait    bool
-	holder  holder.Holder
-	proof   leases.Proof
-	ended   bool // released, transferred or withdrawn, or the client has died
-	broken  bool // an operator tried to break the lease, so it may be rejected
-	issued  bool // listed in Sim.issued
-	timerID int  // identifies the current renewal timer
-	tries   int
+	client *client
+	name   int       // index in leaseNames
+	id     leases.ID // lets a node recognize a retry
+	ttl    time.Duration
+	wait   bool // queue if the name is held
+	holder holder.Holder
+	proof  leases.Proof // from the grant; needed to reclaim the lease
+	ended  bool         // released, transferred or withdrawn, or the client has restarted
+
+	// Scheduled events cannot be canceled. Instead, a timer remembers one of these counters, and does
+	// nothing if it has changed.
+	tries   int // acquires sent; once the attempt has ended, retries of its last request
+	timerID int // identifies the current renewal timer
+
+	// For the invariant checks.
+	broken bool // an operator tried to break the lease, so it may be rejected
+	issued bool // listed in Sim.issued
 }
 
-// kind is the type of a request.
-type kind uint8
+// maxEndRetries limits the retries of a release, transfer or withdrawal. If all fail, the lease
+// expires.
+const maxEndRetries = 3
 
-const (
-	acquire kind = iota
-	renew
-	reclaim
-	release
-	withdraw
-	transfer
-	grantDomain // from a node
-	reserve     // from a node
-)
+// noEpoch is the epoch argument for everything but a reclaim.
+const noEpoch = 0
 
-var kinds = [...]string{"acquire", "renew", "reclaim", "release", "withdraw", "transfer"}
+var errWithdrawn = errors.New("withdrawn")
 
-// request is an immutable message from a client or a delegate to a node.
-type request struct {
-	kind    kind
-	a       *attempt       // nil for a delegate
-	respond func(response) // nil for a client
-	name    int
-	session leases.ID
-	attempt leases.ID
-	token   tokens.Token
-	proof   leases.Proof
-	ttl     time.Duration
-	wait    bool
-	epoch   uint32
-	sent    clock.Instant // on the client's clock
-}
+// clock reads the client's own clock.
+func (c *client) clock() clock.Instant { return c.skew.at(c.sim.now) }
 
-type response struct {
-	grant leases.Grant
-	block table.Block
-	err   error
-}
+// after schedules do. A pause of the client postpones the call, and a restart cancels it.
+func (c *client) after(delay time.Duration, do func()) { c.sim.after(delay, &c.process, driver, do) }
 
-func (c *client) clock() clock.Instant { return c.skew.at(c.s.now) }
+func (c *client) chance(probability float64) bool { return chance(c.rng, probability) }
 
-func (c *client) after(d time.Duration, do func()) { c.s.after(d, &c.process, driver, do) }
-
-// timeout returns how long to wait for a response before trying another node.
-func (a *attempt) timeout() time.Duration { return min(a.ttl/6, a.c.s.lease/3) }
-
-// send sends a request to the preferred node or, occasionally, a random one.
-func (a *attempt) send(k kind, epoch uint32) {
-	c := a.c
-	r := &request{
-		kind: k, a: a, name: a.name, session: c.session, attempt: a.id, token: a.holder.Token(), ttl: a.ttl,
-		wait:  a.wait,
-		proof: a.proof, epoch: epoch, sent: c.clock(),
-	}
-
-	to := *c.preferred(a.name)
-	if c.chance(c.s.p.Misroute) {
-		to = c.rng.IntN(len(c.s.nodes))
-	}
-
-	c.s.deliver(r, to, c.latency())
-	copies := c.s.p.Duplicate
-	late := c.s.p.LateBy
-	if k == reclaim { // delayed reclaims are the most dangerous (S13, S14)
-		copies = 10 * copies
-		late = 4 * late
-	}
-	if c.chance(copies) { // duplicate the request, with a random delay and destination
-		c.s.deliver(r, c.rng.IntN(len(c.s.nodes)), time.Duration(c.rng.Int64N(int64(late))))
-	}
-	if c.s.tracing {
-		c.s.trace("%s sends to %s: %s %s %s", c.name, c.s.nodes[to].name, kinds[k], leaseNames[a.name], show(r.token))
-	}
-}
-
-func (c *client) chance(p float64) bool { return p > 0 && c.rng.Float64() < p }
+func (c *client) randomNode() int { return c.rng.IntN(len(c.sim.nodes)) }
 
 // latency returns a random delay for a message between the client and a node.
 func (c *client) latency() time.Duration {
-	if c.chance(c.s.p.LateMessage) {
-		return time.Duration(c.rng.Int64N(int64(c.s.p.LateBy)))
+	if c.chance(c.sim.profile.LateMessage) {
+		return c.longDelay()
 	}
 	return latency(c.rng)
 }
 
-// deliver passes r to a node after d, unless the network drops it.
-func (s *Sim) deliver(r *request, to int, d time.Duration) {
-	n := s.nodes[to]
-	c := r.a.c
-	if c.chance(s.p.Lose) {
-		return
-	}
-	s.after(d, &n.process, driver, func() {
-		if n.up && s.clientCut[c.id][to] <= s.now {
-			n.handle(r)
-		}
-	})
-}
+// longDelay returns a random delay for a message that a fault holds up.
+func (c *client) longDelay() time.Duration { return randomDuration(c.rng, c.sim.profile.LateBy) }
 
-func (n *node) handle(r *request) {
-	if r.name == delegated {
-		n.handleDelegated(r)
-	} else {
-		n.handleReplicated(r)
-	}
-}
-
-// handleReplicated routes r to the lessor that has authority, if any.
-func (n *node) handleReplicated(r *request) {
-	if left, _ := n.window(); left > 0 && n.lessor != nil && n.lessor.open() {
-		n.lessor.handle(r)
-		return
-	}
-	if n.fallback.cfg.Epoch != 0 {
-		n.fallback.handle(r)
-		return
-	}
-	n.reply(r, response{err: errNoWindow})
-}
-
-// reply sends a response, which the network may drop or duplicate.
-func (n *node) reply(r *request, a response) {
-	if a.grant.Token != 0 {
-		a.grant.Proof = n.root.ProofKey.Signer().Sign(leases.Ref{Name: leaseNames[r.name], Token: a.grant.Token})
-	}
-	if r.respond != nil {
-		r.respond(a)
-		return
-	}
-
-	s := n.s
-	c := r.a.c
-	s.checkRejection(n, r, a)
-	if c.chance(s.p.Lose) || s.responsesCut[n.id][c.id] > s.now {
-		return
-	}
-
-	c.after(c.latency(), func() {
-		if a.err == nil && !c.pinned {
-			*c.preferred(r.name) = n.id
-		}
-		r.a.receive(r, a)
-		if c.chance(s.p.Duplicate) {
-			c.after(time.Duration(c.rng.Int64N(int64(s.p.LateBy))), func() { r.a.receive(r, a) })
-		}
-	})
-}
-
-// preferred returns the node that gets the requests for a name.
-func (c *client) preferred(name int) *int {
+// preferredNode returns the field that says which node gets the requests for a name.
+func (c *client) preferredNode(name int) *int {
 	if name == delegated && !c.pinned {
-		return &c.delegate
+		return &c.delegateNode
 	}
 	return &c.node
 }
 
-// switchNode picks a random preferred node.
-func (a *attempt) switchNode() {
-	if c := a.c; !c.pinned {
-		*c.preferred(a.name) = c.rng.IntN(len(c.s.nodes))
-	}
-}
-
-func (a *attempt) receive(r *request, resp response) {
-	now := a.c.clock()
-	if a.c.s.tracing {
-		a.c.s.trace("%s receives: %s %s %s: %v %v", a.c.name, kinds[r.kind], leaseNames[a.name], show(r.token),
-			show(resp.grant.Token), resp.err)
-	}
-
-	switch r.kind {
-	case acquire:
-		a.acquired(resp, now)
-	case renew, reclaim:
-		a.renewed(r, resp, now)
-	default:
-		if resp.err != nil && !errors.Is(resp.err, leases.ErrNotHeld) && a.tries < 3 {
-			a.tries++
-			a.switchNode()
-			a.c.after(a.timeout(), func() { a.send(r.kind, 0) }) // retry
-		}
-	}
+// needsAttempt reports whether the client neither holds name nor is trying to get it.
+func (c *client) needsAttempt(name int) bool {
+	a := c.attempts[name]
+	return a == nil || a.ended || a.holder.Err() != nil
 }
 
 // begin starts a new attempt.
 func (c *client) begin(name int, ttl time.Duration, wait bool) {
-	a := &attempt{c: c, name: name, id: nonce(c.rng), ttl: ttl, wait: wait}
-	a.holder = holder.New(leaseNames[name], ttl, c.s.rules)
+	a := &attempt{client: c, name: name, id: nonce(c.rng), ttl: ttl, wait: wait}
+	a.holder = holder.New(leaseNames[name], ttl, c.sim.rules)
 	c.attempts[name] = a
+
 	a.sendAcquire()
 }
 
-// sendAcquire sends the acquire request and retries it on timeout.
+// restart drops the client's state, without releasing its leases, and gives it a new session.
+func (c *client) restart() {
+	c.generation++
+
+	for name, a := range c.attempts {
+		if a != nil {
+			a.ended = true
+			a.holder.Abandon(errWithdrawn)
+			c.attempts[name] = nil
+		}
+	}
+
+	c.session = nonce(c.rng)
+}
+
+// valid reports whether the client considers its lease valid now, by its own clock.
+func (a *attempt) valid() bool {
+	return a.holder.Stage() == holder.Held && a.client.clock() < a.holder.Deadline()
+}
+
+// timeout returns how long to wait for a response before trying another node.
+func (a *attempt) timeout() time.Duration { return min(a.ttl/6, a.client.sim.lease/3) }
+
+// renewInterval returns the time from one successful request to the next renewal.
+func (a *attempt) renewInterval() time.Duration { return a.ttl / 3 }
+
+// switchNode picks a random node for the next requests. It may be the same one.
+func (a *attempt) switchNode() {
+	if c := a.client; !c.pinned {
+		*c.preferredNode(a.name) = c.randomNode()
+	}
+}
+
+// send sends a request to the preferred node or, occasionally, a random one.
+func (a *attempt) send(kind requestKind, epoch uint32) {
+	c := a.client
+	s := c.sim
+	req := &request{
+		kind:    kind,
+		sender:  a,
+		name:    a.name,
+		session: c.session,
+		attempt: a.id,
+		token:   a.holder.Token(),
+		proof:   a.proof,
+		ttl:     a.ttl,
+		wait:    a.wait,
+		epoch:   epoch,
+		sent:    c.clock(),
+	}
+
+	to := *c.preferredNode(a.name)
+	if c.chance(s.profile.Misroute) {
+		to = c.randomNode()
+	}
+	s.deliver(req, to, c.latency())
+
+	// Sometimes a copy reaches any node much later. A stale reclaim is the most dangerous, because it
+	// could bring back a lease that has ended, so those get more and later copies (S13, S14).
+	probability := s.profile.Duplicate
+	maxDelay := s.profile.LateBy
+	if kind == reclaim {
+		probability *= 10
+		maxDelay *= 4
+	}
+	if c.chance(probability) {
+		s.deliver(req, c.randomNode(), randomDuration(c.rng, maxDelay))
+	}
+
+	if s.tracing {
+		s.trace("%s sends to %s: %s %s %s",
+			c.name, s.nodes[to].name, requestNames[kind], leaseNames[a.name], formatToken(req.token))
+	}
+}
+
+// receive handles a response, which may be late or a duplicate.
+func (a *attempt) receive(req *request, resp response) {
+	c := a.client
+	now := c.clock()
+	if c.sim.tracing {
+		c.sim.trace("%s receives: %s %s %s: %v %v", c.name, requestNames[req.kind], leaseNames[a.name],
+			formatToken(req.token), formatToken(resp.grant.Token), resp.err)
+	}
+
+	switch req.kind {
+	case acquire:
+		a.handleAcquireResponse(resp, now)
+	case renew, reclaim:
+		a.handleRenewResponse(req, resp, now)
+	default:
+		a.handleEndResponse(req, resp)
+	}
+}
+
+// perform executes an action that the holder returned.
+func (a *attempt) perform(action holder.Action, epoch uint32) {
+	c := a.client
+	s := c.sim
+
+	switch action {
+	case holder.Send:
+		a.renew()
+	case holder.SendReclaim:
+		a.send(reclaim, epoch)
+	case holder.Extend: // the application would now rely on the lease
+		s.checkHold(a)
+	case holder.End:
+		if s.tracing {
+			s.trace("%s has lost %s %s: %v", c.name, leaseNames[a.name], formatToken(a.holder.Token()), a.holder.Err())
+		}
+		if a.holder.NeedsRelease() && a.holder.Release(c.clock()) {
+			a.send(release, noEpoch)
+		}
+	}
+}
+
+// sendAcquire sends the acquire if the holder allows it, and retries on timeout.
 func (a *attempt) sendAcquire() {
-	c := a.c
+	c := a.client
 	if a.holder.Attempted(c.clock()) != holder.Send {
 		return
 	}
 
-	a.send(acquire, 0)
+	a.send(acquire, noEpoch)
 	a.tries++
+
 	tries := a.tries
 	c.after(3*a.timeout(), func() {
-		if a.tries == tries && a.holder.Stage() == holder.Waiting && !a.ended {
+		if a.tries == tries && a.awaitsGrant() {
 			a.switchNode()
 			a.sendAcquire()
 		}
 	})
 }
 
-func (a *attempt) acquired(resp response, now clock.Instant) {
-	switch {
-	case resp.err == nil:
-		a.perform(a.holder.Granted(resp.grant, now), 0)
-		if a.holder.Token() == resp.grant.Token {
-			a.proof = resp.grant.Proof
-		}
-		if a.holder.Stage() == holder.Held {
-			a.renewAt(a.holder.SentAt().Add(a.ttl / 3))
-		}
-	case a.holder.Stage() != holder.Waiting || a.ended:
-	case errors.Is(resp.err, leases.ErrHeld) && !a.wait, errors.Is(resp.err, leases.ErrNotHeld):
-		a.holder.Abandon(resp.err)
-	default:
-		a.switchNode()
-		tries := a.tries
-		a.c.after(a.timeout()/2, func() {
-			if a.tries == tries && !a.ended {
-				a.sendAcquire()
-			}
-		})
+func (a *attempt) awaitsGrant() bool { return a.holder.Stage() == holder.Waiting && !a.ended }
+
+func (a *attempt) handleAcquireResponse(resp response, now clock.Instant) {
+	if resp.err != nil {
+		a.handleAcquireError(resp.err)
+		return
+	}
+
+	a.perform(a.holder.Granted(resp.grant, now), noEpoch)
+
+	// The holder may have ignored the grant, or may need a renewal to confirm it.
+	if a.holder.Token() == resp.grant.Token {
+		a.proof = resp.grant.Proof
+	}
+	if a.holder.Stage() == holder.Held {
+		a.renewAt(a.holder.SentAt().Add(a.renewInterval()))
 	}
 }
 
-// renewed handles the response to a renewal or reclaim.
-func (a *attempt) renewed(r *request, resp response, now clock.Instant) {
-	h := &a.holder
-	var grace *leases.GraceError
-	switch {
-	case resp.err == nil:
-		v := h.Renewed(r.sent, now)
-		a.perform(v, 0)
-		if v == holder.Extend {
-			a.renewAt(r.sent.Add(a.ttl / 3))
-		}
-		return
-	case errors.Is(resp.err, leases.ErrNotHeld):
-		a.perform(h.Rejected(resp.err, now), 0)
-		return
-	case errors.As(resp.err, &grace) && (r.kind == renew || grace.Epoch > r.epoch):
-		v := h.Reclaim(grace.Epoch, now)
-		a.perform(v, grace.Epoch)
-		if v == holder.SendReclaim {
-			a.renewAt(now.Add(a.timeout()))
-		}
+func (a *attempt) handleAcquireError(err error) {
+	if !a.awaitsGrant() {
 		return
 	}
 
-	h.RenewFailed(resp.err)
-	if h.Stage() == holder.Held || h.Stage() == holder.Confirming {
-		a.switchNode()
-		a.renewAt(now.Add(a.timeout() / 2))
+	refused := errors.Is(err, leases.ErrHeld) && !a.wait
+	if refused || errors.Is(err, leases.ErrNotHeld) {
+		a.holder.Abandon(err)
+		return
 	}
-}
 
-// perform executes the action that the holder returned.
-func (a *attempt) perform(v holder.Action, epoch uint32) {
-	s := a.c.s
-	switch v {
-	case holder.Send:
-		a.renew()
-	case holder.SendReclaim:
-		a.send(reclaim, epoch)
-	case holder.Extend:
-		s.checkHold(a)
-	case holder.End:
-		if s.tracing {
-			s.trace("%s has lost %s %s: %v", a.c.name, leaseNames[a.name], show(a.holder.Token()), a.holder.Err())
+	// Any other error may be temporary, or affect only that node.
+	a.switchNode()
+	tries := a.tries
+	a.client.after(a.timeout()/2, func() {
+		if a.tries == tries && !a.ended {
+			a.sendAcquire()
 		}
-		if a.holder.NeedsRelease() && a.holder.Release(a.c.clock()) {
-			a.send(release, 0)
-		}
-	}
+	})
 }
 
 // renewAt schedules the next renewal, replacing any earlier timer.
 func (a *attempt) renewAt(at clock.Instant) {
-	c := a.c
+	c := a.client
 	a.timerID++
 	timerID := a.timerID
-	c.s.at(c.skew.when(at), &c.process, driver, func() {
+
+	c.sim.at(c.skew.when(at), &c.process, driver, func() {
 		if a.timerID == timerID && !a.ended {
 			a.renew()
 		}
@@ -341,16 +297,18 @@ func (a *attempt) renewAt(at clock.Instant) {
 
 // renew sends a renewal if the holder allows it, and retries on timeout.
 func (a *attempt) renew() {
-	v := a.holder.Renew(a.c.clock())
-	if v == holder.End {
-		a.perform(v, 0)
+	c := a.client
+
+	action := a.holder.Renew(c.clock())
+	if action == holder.End {
+		a.perform(action, noEpoch)
 	}
-	if v != holder.Send {
+	if action != holder.Send {
 		return
 	}
 
-	a.send(renew, 0)
-	c := a.c
+	a.send(renew, noEpoch)
+
 	a.timerID++
 	timerID := a.timerID
 	c.after(a.timeout(), func() {
@@ -361,41 +319,82 @@ func (a *attempt) renew() {
 	})
 }
 
-// relinquish releases or transfers the lease.
-func (a *attempt) relinquish(k kind) {
-	if !a.holder.Release(a.c.clock()) {
+// handleRenewResponse handles the response to a renewal or reclaim.
+func (a *attempt) handleRenewResponse(req *request, resp response, now clock.Instant) {
+	if resp.err != nil {
+		a.handleRenewError(req, resp.err, now)
 		return
 	}
-	a.ended = true
-	a.tries = 0
-	a.send(k, 0)
+
+	action := a.holder.Renewed(req.sent, now)
+	a.perform(action, noEpoch)
+	if action == holder.Extend {
+		a.renewAt(req.sent.Add(a.renewInterval()))
+	}
 }
 
-func (a *attempt) withdraw() {
-	if !a.holder.Withdraw(errWithdrawn) {
+func (a *attempt) handleRenewError(req *request, err error, now clock.Instant) {
+	if errors.Is(err, leases.ErrNotHeld) {
+		a.perform(a.holder.Rejected(err, now), noEpoch)
 		return
 	}
-	a.ended = true
-	a.tries = 0
-	a.send(withdraw, 0)
-}
 
-var errWithdrawn = errors.New("withdrawn")
-
-// restart drops the client's state and gives it a new session.
-func (c *client) restart() {
-	c.generation++
-	for i, a := range c.attempts {
-		if a != nil {
-			a.ended = true
-			a.holder.Abandon(errWithdrawn)
-			c.attempts[i] = nil
+	// After a takeover, the node may not know the lease, and asks the holder to reclaim it. A reclaim
+	// is followed by another only if a later epoch has begun.
+	var grace *leases.GraceError
+	if errors.As(err, &grace) {
+		if req.kind == renew || grace.Epoch > req.epoch {
+			a.reclaim(grace.Epoch, now)
+			return
 		}
 	}
-	c.session = nonce(c.rng)
+
+	// Any other error leaves the lease valid until its deadline, so try another node.
+	a.holder.RenewFailed(err)
+	if stage := a.holder.Stage(); stage == holder.Held || stage == holder.Confirming {
+		a.switchNode()
+		a.renewAt(now.Add(a.timeout() / 2))
+	}
 }
 
-// valid reports whether the client currently considers its lease valid.
-func (a *attempt) valid() bool {
-	return a.holder.Stage() == holder.Held && a.c.clock() < a.holder.Deadline()
+// reclaim sends a reclaim if the holder allows it. If no response arrives, a renewal follows.
+func (a *attempt) reclaim(epoch uint32, now clock.Instant) {
+	action := a.holder.Reclaim(epoch, now)
+	a.perform(action, epoch)
+	if action == holder.SendReclaim {
+		a.renewAt(now.Add(a.timeout()))
+	}
+}
+
+// relinquish gives up the lease. The kind is release or transfer.
+func (a *attempt) relinquish(kind requestKind) {
+	if a.holder.Release(a.client.clock()) {
+		a.end(kind)
+	}
+}
+
+// withdraw cancels the acquire, if the holder allows it.
+func (a *attempt) withdraw() {
+	if a.holder.Withdraw(errWithdrawn) {
+		a.end(withdraw)
+	}
+}
+
+// end sends the attempt's last request.
+func (a *attempt) end(kind requestKind) {
+	a.ended = true
+	a.tries = 0
+	a.send(kind, noEpoch)
+}
+
+// handleEndResponse handles the response to a release, transfer or withdrawal.
+func (a *attempt) handleEndResponse(req *request, resp response) {
+	leaseIsGone := resp.err == nil || errors.Is(resp.err, leases.ErrNotHeld)
+	if leaseIsGone || a.tries >= maxEndRetries {
+		return
+	}
+
+	a.tries++
+	a.switchNode()
+	a.client.after(a.timeout(), func() { a.send(req.kind, noEpoch) })
 }

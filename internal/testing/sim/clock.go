@@ -8,39 +8,57 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// skewedClock is one process's clock, with an arbitrary offset and a small drift. It runs during
-// pauses.
+const billion = 1_000_000_000
+
+// skewedClock is the clock of one node or client.
+//
+// The protocol assumes only that clocks run at nearly the same rate, not that they agree. Each
+// process therefore sees the simulator's true time through its own offset and drift. Code that
+// compares the readings of two machines, or waits without a margin for drift, then breaks an
+// invariant. The clock keeps running while its process is paused.
 type skewedClock struct {
-	origin clock.Instant
-	ppb    int64 // drift from true time, in parts per billion
+	origin   clock.Instant // the reading at the start of the run
+	driftPPB int64         // how much faster than true time it runs, in parts per billion; may be negative
 }
 
 // newSkewedClock returns a random clock. Any two differ in rate by at most leases.MaxClockDrift.
-// Half of them run at the fastest or slowest allowed rate.
 func newSkewedClock(rng *rand.Rand) skewedClock {
-	const driftPPB = leases.MaxClockDrift * 1_000_000_000
-	const maxPPB = int64(driftPPB / 2 * 99 / 100)
-	k := skewedClock{origin: clock.Instant(time.Hour) + clock.Instant(rng.Int64N(int64(1000*time.Hour)))}
+	// One clock may be fast and another slow, so each gets just under half of the allowed difference.
+	const allowedPPB = leases.MaxClockDrift * billion
+	const maxPPB = int64(allowedPPB / 2 * 99 / 100)
+
+	offset := time.Hour + randomDuration(rng, 1000*time.Hour)
+	c := skewedClock{origin: clock.Instant(offset)}
+
+	// A missing margin shows best at the extremes, so half of the clocks run there.
 	switch rng.IntN(4) {
 	case 0:
-		k.ppb = maxPPB
+		c.driftPPB = maxPPB
 	case 1:
-		k.ppb = -maxPPB
+		c.driftPPB = -maxPPB
 	default:
-		k.ppb = rng.Int64N(2*maxPPB) - maxPPB
+		c.driftPPB = rng.Int64N(2*maxPPB) - maxPPB
 	}
-	return k
+	return c
 }
 
-// at returns the clock's reading at true time t.
-func (k skewedClock) at(t Time) clock.Instant {
-	return k.origin.Add(t + time.Duration(int64(t)*k.ppb/1_000_000_000)) // overflows after 30 minutes
+// at returns the clock's reading at true time t. The arithmetic overflows if t exceeds about 30
+// minutes, so a run must be shorter.
+func (c skewedClock) at(t Time) clock.Instant {
+	drift := time.Duration(int64(t) * c.driftPPB / billion)
+	return c.origin.Add(t + drift)
 }
 
-// when returns the earliest true time, to within 100ns, at which the clock has reached i.
-func (k skewedClock) when(i clock.Instant) Time {
-	t := Time(float64(i.Sub(k.origin)) / (1 + float64(k.ppb)/1e9))
-	for t = max(t-2*time.Microsecond, 0); k.at(t) < i; t += 100 {
+// when is the inverse of at, for setting timers. It returns the earliest true time, to within 100 ns,
+// at which the clock has reached reading.
+func (c skewedClock) when(reading clock.Instant) Time {
+	rate := 1 + float64(c.driftPPB)/billion
+	estimate := Time(float64(reading.Sub(c.origin)) / rate)
+
+	// The estimate has rounding errors, and a timer must not fire early. Search upward from below it.
+	t := max(estimate-2*time.Microsecond, 0)
+	for c.at(t) < reading {
+		t += 100 * time.Nanosecond
 	}
 	return t
 }

@@ -10,11 +10,11 @@ func (s *Sim) handsOver(to int) stage {
 // n2 replaces the delegation with a shorter one and crashes. The domain is free before a's lease
 // expires (S35).
 func replaceTTL(s *Sim) {
-	s.p.DomainTTLs = []float64{4}
+	s.profile.DomainTTLs = []float64{4}
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, delegated, 1, 3*s.lease),
-		do("n2 has a short domain TTL", func() { s.p.DomainTTLs = []float64{1} }),
+		do("n2 has a short domain TTL", func() { s.profile.DomainTTLs = []float64{1} }),
 		s.handsOver(2),
 		s.wait(s.lease/10),
 		do("n2 crashes, and b asks n0", func() {
@@ -31,7 +31,7 @@ func replaceInGrace(s *Sim) {
 	neighbor := slices.IndexFunc(leaseNames[:], func(name string) bool {
 		return s.shardOf(name) == s.shardOf(leaseNames[domain])
 	})
-	s.p.DomainTTLs = []float64{5}
+	s.profile.DomainTTLs = []float64{5}
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, delegated, 1, s.lease),

@@ -10,119 +10,172 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
+// This file connects a node's authority.Machine to the simulated world. The machine is production
+// code. It decides who may grant leases, but does no I/O. The driver tells it what the node observes,
+// performs the actions that it returns, and reports their results, after which it drives it again.
+//
+// In Raft mode, the leader may serve only during its window. It extends that period by writing the
+// arbiter's root register or, failing that, by collecting promises from the other nodes that they
+// will not take over. A takeover starts fallback mode, where any node serves through the arbiter.
+
 // scheduleDrive calls drive after a short delay, unless a call is already scheduled.
 func (n *node) scheduleDrive() {
 	if n.driveScheduled {
 		return
 	}
+
 	n.driveScheduled = true
 	n.after(n.latency()/16, n.drive)
 }
 
-// drive performs the authority state machine's next actions and sets its timer.
+// drive performs the machine's next actions and sets its timer.
 func (n *node) drive() {
 	n.driveScheduled = false
+
 	actions, wake := n.machine.Next(n.clock(), n.state())
-	for _, a := range actions {
-		n.perform(a)
+	for _, action := range actions {
+		n.perform(action)
 	}
 
 	n.syncServing()
-	at := n.skew.when(wake)
-	if n.wake <= n.s.now || at < n.wake {
-		n.wake = at
-		n.s.at(at, &n.process, driver, func() {
-			if n.wake == at {
-				n.wake = 0
-				n.drive()
-			}
-		})
-	}
+	n.setTimer(n.skew.when(wake))
 }
 
-func (n *node) state() authority.NodeState {
-	s := n.s
-	f := authority.NodeState{Now: wallTime}
-	var alive uint32
-	for _, m := range s.nodes {
-		if m.up && m.pausedUntil[driver] <= s.now && s.linked(m, n) {
-			alive |= 1 << m.id
-			f.HasLeader = f.HasLeader || m.seesLeader(n.root.Group)
+// setTimer makes sure that drive runs again no later than at.
+func (n *node) setTimer(at Time) {
+	timerPending := n.wake > n.sim.now
+	if timerPending && n.wake <= at {
+		return
+	}
+
+	// Events cannot be canceled. A timer that has been replaced does nothing when it fires.
+	n.wake = at
+	n.at(at, func() {
+		if n.wake == at {
+			n.wake = 0
+			n.drive()
 		}
-	}
-
-	f.Alive = s.names(alive)
-	f.UnrenewedLeases = slices.ContainsFunc(n.fallback.shards, func(k *shard) bool {
-		return k.machine.HasUnrenewed(s.params.MaxAwaitedTTL())
 	})
-
-	v := n.server
-	if v == nil {
-		return f
-	}
-	if s.p.Members {
-		f.Self = v.asMember()
-	}
-
-	f.Group, f.Epoch, f.Term = v.g.id, v.table.Epoch(), v.term
-	f.QuorumLost = len(v.last().config.voters) > 0 &&
-		!v.majority(func(w *server) bool { return alive&(1<<w.n.id) != 0 })
-	if !v.isLeader {
-		return f
-	}
-
-	f.Leading, f.Ready, f.VoterNames = true, v.caughtUp(), s.names(v.last().config.voters.nodes())
-	f.Candidates = s.names(v.candidates() | s.listed)
-	if s.p.Ephemeral {
-		f.Members = v.rootMembers()
-	}
-
-	f.Voters = v.voters()
-	f.ChangingVoters = s.now < v.changingVotersUntil
-	f.Bump = v.table.Counter() >= s.p.Bump
-	if f.Bump && s.p.Raise > 0 {
-		f.Raise = f.Epoch + s.p.Raise
-	}
-	if t := n.lessor; t != nil {
-		f.Ceiling = t.ceiling()
-	}
-	return f
 }
 
-// wallTime is the fixed timestamp used in the root register's history.
+// wallTime is the time of day on every node. It only appears in the root register's history.
 var wallTime = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 
-// seesLeader reports whether the node leads group g or has recent contact with its leader.
-func (n *node) seesLeader(g leases.ID) bool {
-	v := n.server
-	return v != nil && v.g.id == g && (v.isLeader || v.leader >= 0 && n.s.now-v.lastContact < 4*n.s.heartbeat)
+// state returns what the node currently observes, as input for the machine.
+func (n *node) state() authority.NodeState {
+	s := n.sim
+	state := authority.NodeState{Now: wallTime}
+
+	// A real node learns about its peers from probes. Here it looks at those that can reach it.
+	var alive nodeSet
+	for _, peer := range s.nodes {
+		if peer.active() && s.linked(peer, n) {
+			alive.add(peer.id)
+			state.HasLeader = state.HasLeader || peer.seesLeader(n.root.Group)
+		}
+	}
+	state.Alive = alive.names()
+
+	state.UnrenewedLeases = slices.ContainsFunc(n.fallback.shards, func(shard *shardDriver) bool {
+		return shard.machine.HasUnrenewed(s.params.MaxAwaitedTTL())
+	})
+
+	srv := n.server
+	if srv == nil {
+		return state
+	}
+
+	if s.profile.Members {
+		state.Self = srv.asMember()
+	}
+	state.Group = srv.group.id
+	state.Epoch = srv.table.Epoch()
+	state.Term = srv.term
+
+	isAlive := func(voter *server) bool { return alive.contains(voter.node.id) }
+	state.QuorumLost = len(srv.config().voters) > 0 && !srv.majority(isAlive)
+
+	if srv.isLeader {
+		n.addLeaderState(&state)
+	}
+	return state
 }
 
-// syncServing starts or stops serving to match the authority state machine's state.
+// addLeaderState fills in the fields that only a Raft leader reports.
+func (n *node) addLeaderState(state *authority.NodeState) {
+	s := n.sim
+	srv := n.server
+
+	state.Leading = true
+	state.Ready = srv.caughtUp()
+
+	voters := srv.config().voters.nodes()
+	state.VoterNames = voters.names()
+	state.Voters = srv.voters()
+	state.ChangingVoters = s.now < srv.changingVotersUntil
+
+	candidates := srv.candidates() | s.listed
+	state.Candidates = candidates.names()
+	if s.profile.Ephemeral {
+		state.Members = srv.rootMembers()
+	}
+
+	state.Bump = srv.table.Counter() >= s.profile.Bump
+	if state.Bump && s.profile.Raise > 0 {
+		state.Raise = state.Epoch + s.profile.Raise
+	}
+
+	if n.lessor != nil {
+		state.Ceiling = n.lessor.desiredCeiling()
+	}
+}
+
+// leads reports whether the node considers itself a Raft leader.
+func (n *node) leads() bool { return n.server != nil && n.server.isLeader }
+
+// seesLeader reports whether the node leads the given group or has recent contact with its leader.
+func (n *node) seesLeader(groupID leases.ID) bool {
+	srv := n.server
+	if srv == nil || srv.group.id != groupID {
+		return false
+	}
+
+	recentContact := srv.leader != noServer && n.sim.now-srv.lastContact < n.sim.contactTimeout()
+	return srv.isLeader || recentContact
+}
+
+// syncServing starts or stops serving requests, to match what the machine allows.
 func (n *node) syncServing() {
-	if v := n.machine.Version(); v != n.version {
-		n.version = v
+	if version := n.machine.Version(); version != n.version {
+		n.version = version
 		n.root, _, _ = n.machine.Root()
 		n.cluster = n.root.Cluster
 	}
-	n.serveWindow()
-	n.fallback.serve()
-	n.s.checkWindow(n)
+
+	n.syncLessor()
+	n.fallback.syncEpoch()
+	n.sim.checkWindow(n)
 }
 
-// window returns how much longer the node may serve as leader.
+// window returns how much longer the node may serve as leader, and what last extended that time.
 func (n *node) window() (time.Duration, authority.WindowSource) {
-	v := n.server
-	if !n.up || v == nil || !v.isLeader {
+	if !n.up || !n.leads() {
 		return 0, ""
 	}
-	return n.machine.Window(n.clock(), v.term)
+	return n.machine.Window(n.clock(), n.server.term)
 }
 
-// perform executes an action and reports its result to the authority state machine.
-func (n *node) perform(a authority.Action) {
-	s := n.s
-	switch a := a.(type) {
+func (n *node) windowOpen() bool {
+	left, _ := n.window()
+	return left > 0
+}
+
+// perform starts an action of the machine. Results reach the machine in later events.
+func (n *node) perform(action authority.Action) {
+	s := n.sim
+
+	switch action := action.(type) {
+	// Requests to the arbiter.
 	case authority.Load:
 		sent := n.clock()
 		s.arbiter.load(n, rootKey, func(reg arbiter.Register, err error) {
@@ -130,161 +183,189 @@ func (n *node) perform(a authority.Action) {
 			n.drive()
 		})
 	case *authority.Swap:
-		s.arbiter.swap(n, rootKey, a.From, a.Write, func(err error) {
-			n.machine.Swapped(a, n.clock(), err)
+		s.arbiter.swap(n, rootKey, action.From, action.Write, func(err error) {
+			n.machine.Swapped(action, n.clock(), err)
 			n.drive()
 		})
 	case authority.WriteHeartbeat:
-		s.arbiter.swap(n, s.heartbeatKey(n.id), a.From, a.Write, func(err error) {
-			n.machine.HeartbeatWritten(n.clock(), a, err)
+		s.arbiter.swap(n, s.heartbeatKey(n.id), action.From, action.Write, func(err error) {
+			n.machine.HeartbeatWritten(n.clock(), action, err)
 		})
 	case authority.LoadHeartbeat:
-		s.arbiter.load(n, s.heartbeatKey(slices.Index(nodeNames[:], a.Member)), func(reg arbiter.Register, err error) {
-			n.machine.HeartbeatLoaded(n.clock(), a, reg.Version, err)
+		s.arbiter.load(n, s.heartbeatKey(nodeIndex(action.Member)), func(reg arbiter.Register, err error) {
+			n.machine.HeartbeatLoaded(n.clock(), action, reg.Version, err)
 			n.drive()
 		})
+
+	// Requests to other nodes and to Raft.
 	case authority.RequestPromises:
-		for _, name := range a.Names {
-			if i := slices.Index(nodeNames[:], name); i < len(s.nodes) {
-				n.requestPromise(s.nodes[i], a.Promise)
+		for _, name := range action.Names {
+			if i := nodeIndex(name); i < len(s.nodes) {
+				n.requestPromise(s.nodes[i], action.Promise)
 			}
 		}
 	case authority.TransferLeadership:
-		n.transferLeadership(a)
+		n.transferLeadership(action)
 	case authority.FormGroup:
-		n.changeGroup(a.Group, a)
+		n.changeGroup(action.Group, action)
 	case authority.JoinGroup:
-		n.changeGroup(a.Group, a)
+		n.changeGroup(action.Group, action)
 	case authority.Rejoin:
-		n.changeGroup(a.Group, a)
-	case authority.Verify:
-		n.verify(a)
-	case authority.Import:
-		n.importLeases(a)
+		n.changeGroup(action.Group, action)
 	case authority.RaiseEpoch:
-		op := &table.Op{Kind: table.KindBump, Epoch: a.Epoch}
-		n.proposeInternal(op, func(_ table.Result, err error) { n.done(a, err) })
+		op := &table.Op{Kind: table.KindBump, Epoch: action.Epoch}
+		n.proposeInternal(op, func(_ table.Result, err error) { n.done(action, err) })
+
+	// Steps in moving the leases between Raft and the arbiter.
+	case authority.Verify:
+		n.verify(action)
+	case authority.Import:
+		n.importLeases(action)
 	case authority.Drain:
-		n.drain(a)
+		n.drain(action)
 	case authority.Install:
-		n.install(a)
+		n.install(action)
 	case authority.Survey:
-		n.survey(a)
+		n.survey(action)
 	}
 }
 
-func (n *node) done(a authority.Action, err error) {
-	n.machine.Done(n.clock(), a, err)
+// done reports the end of an action to the machine.
+func (n *node) done(action authority.Action, err error) {
+	n.machine.Done(n.clock(), action, err)
 	n.drive()
 }
 
-// requestPromise sends p to m, which may be n itself.
-func (n *node) requestPromise(m *node, p authority.Promise) {
-	s := n.s
-	s.after(n.latency(), &m.process, driver, func() {
-		if !m.up || !s.linked(n, m) {
+// doneOnce returns a function that reports the end of an action on its first call, and ignores later
+// ones. It is for actions that race with a timeout.
+func (n *node) doneOnce(action authority.Action) func(error) {
+	reported := false
+	return func(err error) {
+		if !reported {
+			reported = true
+			n.done(action, err)
+		}
+	}
+}
+
+// requestPromise asks peer, which may be n itself, to promise that it will not take over.
+func (n *node) requestPromise(peer *node, promise authority.Promise) {
+	s := n.sim
+
+	peer.after(n.latency(), func() {
+		if !peer.up || !s.linked(n, peer) {
 			return
 		}
-		v := m.server
-		follows := v != nil && v.g.id == p.Group && v.term == p.Term && v.leader >= 0
-		yes := m.machine.Promise(m.clock(), p, follows)
-		canLead := m.machine.CanLead(m.clock())
-		if !s.linked(m, n) {
+
+		// The peer is bound by its promise even if the response is lost.
+		srv := peer.server
+		follows := srv != nil && srv.group.id == promise.Group && srv.term == promise.Term && srv.leader != noServer
+		agreed := peer.machine.Promise(peer.clock(), promise, follows)
+		canLead := peer.machine.CanLead(peer.clock())
+		if !s.linked(peer, n) {
 			return
 		}
-		deliver := func() {
-			s.after(m.latency(), &n.process, driver, func() {
-				n.machine.Promised(n.clock(), p, m.name, yes, canLead && m != n)
+
+		respond := func() {
+			n.after(peer.latency(), func() {
+				n.machine.Promised(n.clock(), promise, peer.name, agreed, canLead && peer != n)
 				n.drive()
 			})
 		}
-		if s.delayPromise == nil || !s.delayPromise(m, deliver) {
-			deliver()
+		if s.delayPromise != nil && s.delayPromise(peer, respond) {
+			return
 		}
+		respond()
 	})
 }
 
 // transferLeadership starts an election on the first target that is a connected voter.
-func (n *node) transferLeadership(a authority.TransferLeadership) {
-	v := n.server
-	if v == nil || !v.isLeader {
+func (n *node) transferLeadership(action authority.TransferLeadership) {
+	if !n.leads() {
 		return
 	}
 
-	for _, name := range a.Targets {
-		w := n.s.nodes[slices.Index(nodeNames[:], name)].server
-		if w == nil || w.g != v.g || !w.voter() || !v.reaches(w) || !w.reaches(v) {
+	s := n.sim
+	for _, name := range action.Targets {
+		target := s.nodes[nodeIndex(name)]
+		successor := target.server
+		if !n.server.canTransferTo(successor) || !successor.reaches(n.server) {
 			continue
 		}
-		n.s.counts.LeaderTransfers++
-		n.s.after(n.latency(), &w.n.process, raftLoop, func() {
-			if w.n.server == w && !w.isLeader {
-				w.campaign(true)
+
+		s.counts.LeaderTransfers++
+		s.after(n.latency(), &target.process, raftLoop, func() {
+			if target.server == successor && !successor.isLeader {
+				successor.campaign(forTransfer)
 			}
 		})
 		return
 	}
 }
 
-// changeGroup leaves the current Raft group and forms or joins another with an empty log.
-func (n *node) changeGroup(id leases.ID, a authority.Action) {
-	s := n.s
+// changeGroup leaves the current Raft group, and forms or joins the given one with an empty log.
+func (n *node) changeGroup(groupID leases.ID, action authority.Action) {
+	s := n.sim
+
 	if old := n.server; old != nil {
 		old.isLeader = false
 		old.gone = true
 		old.proposals = nil
-		n.server = nil
 		n.lessor = nil
 	}
 
-	g := s.group(id)
-	_, forms := a.(authority.FormGroup)
+	_, forms := action.(authority.FormGroup)
 	if s.tracing {
-		s.trace("%s %s group %.2v", n.name, map[bool]string{true: "forms", false: "joins"}[forms], id)
+		verb := "joins"
+		if forms {
+			verb = "forms"
+		}
+		s.trace("%s %s group %.2v", n.name, verb, groupID)
 	}
 
-	n.server = s.newServer(g, n)
+	n.server = s.newServer(s.group(groupID), n)
 	if forms {
 		n.bootstrapGroup(max(n.root.Epoch, 1))
 	}
 
-	s.after(n.latency(), &n.process, driver, func() {
-		n.machine.GroupChanged(n.clock(), a, nil)
+	n.after(n.latency(), func() {
+		n.machine.GroupChanged(n.clock(), action, nil)
 		n.drive()
 	})
 }
 
-// bootstrapGroup makes the node the only voter of its new group.
+// bootstrapGroup makes the node the only voter of its new group, and lets it elect itself.
 func (n *node) bootstrapGroup(epoch uint32) {
-	v := n.server
-	v.g.firstEpoch = epoch
-	v.log = append(v.log, entry{
-		changes: true, config: &configuration{voters: incarnations{v}, members: incarnations{v}},
-	})
-	n.s.after(n.latency(), &n.process, raftLoop, func() {
-		if n.server == v {
-			v.campaign(false)
+	srv := n.server
+	srv.group.firstEpoch = epoch
+
+	config := &configuration{voters: serverSet{srv}, members: serverSet{srv}}
+	srv.log = append(srv.log, entry{changesConfig: true, config: config})
+
+	n.sim.after(n.latency(), &n.process, raftLoop, func() {
+		if n.server == srv {
+			srv.campaign(forVacancy)
 		}
 	})
 }
 
-// proposeInternal proposes an import or bump, which needs no open window.
+// proposeInternal proposes an import or an epoch bump. Unlike a client's op, it needs no open window.
 func (n *node) proposeInternal(op *table.Op, done func(table.Result, error)) {
-	v := n.server
-	if v == nil || !v.isLeader {
+	if !n.leads() {
 		n.after(n.latency(), func() { done(table.Result{}, errNotLeading) })
 		return
 	}
 
 	completed := false
-	once := func(res table.Result, err error) {
+	complete := func(res table.Result, err error) {
 		if !completed {
 			completed = true
 			done(res, err)
 		}
 	}
 
-	v.propose(op, v.term, internal, nil, once)
+	n.server.propose(op, n.server.term, internal, nil, complete)
+
 	// The caller retries after this timeout, although the first proposal may still apply.
-	n.after(n.s.lease/2, func() { once(table.Result{}, errDeposed) })
+	n.after(n.sim.lease/2, func() { complete(table.Result{}, errDeposed) })
 }

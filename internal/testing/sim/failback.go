@@ -11,145 +11,173 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// rewrite runs m to completion.
-func (n *node) rewrite(index int, m *fallback.Rewrite, done func([]*leases.Lease, error)) {
-	if m.Done() {
-		done(m.Result())
+// In Raft mode the leases are in the Raft log. In fallback mode they are in shards, which are registers
+// of the arbiter. This file moves them when the mode changes, on behalf of the authority state machine:
+//
+//   - A failback returns to Raft mode. It verifies that the shards can be written, seals them against
+//     further changes, and imports their leases into the log.
+//   - A handover or a survey goes the other way, and installs leases from Raft in the shards.
+//
+// Each operation on a shard is a fallback.Rewrite, a production state machine that reads the register
+// and replaces it by compare-and-swap. All shards are rewritten concurrently. The end of the whole
+// action is reported with node.done.
+
+// rewrite performs the I/O of machine on one shard until it has finished, and then calls done.
+func (n *node) rewrite(shard int, machine *fallback.Rewrite, done func([]*leases.Lease, error)) {
+	if machine.Done() {
+		done(machine.Result())
 		return
 	}
 
-	again := func() { n.rewrite(index, m, done) }
-	act, at := m.Next(n.clock())
-	switch act := act.(type) {
+	resume := func() { n.rewrite(shard, machine, done) }
+
+	action, wake := machine.Next(n.clock())
+	switch action := action.(type) {
 	case fallback.Load:
-		n.s.arbiter.load(n, 1+index, func(reg arbiter.Register, err error) {
-			m.Loaded(n.clock(), reg, err)
-			again()
+		n.sim.arbiter.load(n, shardKey(shard), func(reg arbiter.Register, err error) {
+			machine.Loaded(n.clock(), reg, err)
+			resume()
 		})
 	case fallback.Swap:
-		n.s.arbiter.swap(n, 1+index, act.From, act.Write, func(err error) {
-			m.Swapped(n.clock(), err)
-			again()
+		n.sim.arbiter.swap(n, shardKey(shard), action.From, action.Write, func(err error) {
+			machine.Swapped(n.clock(), err)
+			resume()
 		})
 	default:
-		if m.Done() {
-			done(m.Result())
+		if machine.Done() {
+			done(machine.Result())
 			return
 		}
-		n.s.at(n.skew.when(at), &n.process, driver, again)
+		n.at(n.skew.when(wake), resume)
 	}
 }
 
-// verify rewrites every shard, and fails at the first error or at the time limit (F0).
-func (n *node) verify(a authority.Verify) {
-	left := int(n.s.params.Shards.Count)
-	end := func(err error) {
-		if left >= 0 {
-			left = -1
-			n.done(a, err)
+// verify tests that every shard can be read and written in time. No lease can be renewed during a
+// failback, so one that would stall should not start (F0). It fails at the first error.
+func (n *node) verify(action authority.Verify) {
+	end := n.doneOnce(action)
+	n.after(action.Limit, func() { end(errTimeout) })
+
+	count := int(n.sim.params.Shards.Count)
+	remaining := count
+	verified := func(_ []*leases.Lease, err error) {
+		if err != nil {
+			end(err)
+			return
+		}
+
+		remaining--
+		if remaining == 0 {
+			end(nil)
 		}
 	}
 
-	n.after(a.Limit, func() { end(errTimeout) })
-	for k := range left {
-		n.rewrite(k, fallback.NewVerify(uint32(k), func() arbiter.Nonce { return nonce(n.rng) }, a.Epoch),
-			func(_ []*leases.Lease, err error) {
-				left--
-				if left == 0 || err != nil {
-					end(err)
-				}
-			})
+	for shard := range count {
+		n.rewrite(shard, fallback.NewVerify(uint32(shard), n.writeNonce, action.Epoch), verified)
 	}
 }
 
-// importLeases seals every shard and appends the current leases to the log in parts (F2).
-func (n *node) importLeases(a authority.Import) {
-	shards := n.s.params.Shards
+// importLeases seals every shard, so that later writes in fallback mode fail, and then appends the
+// leases that it found to the Raft log (F2).
+func (n *node) importLeases(action authority.Import) {
+	s := n.sim
+	count := int(s.params.Shards.Count)
+
+	remaining := count
 	var all []*leases.Lease
-	left := int(shards.Count)
-	var failed error
-	for k := range left {
-		m := fallback.NewSeal(uint32(k), shards, n.s.rules, func() arbiter.Nonce { return nonce(n.rng) }, a.Epoch,
-			a.RaftEpoch)
-		n.rewrite(k, m, func(found []*leases.Lease, err error) {
-			all = append(all, found...)
-			left--
-			failed = errors.Join(failed, err)
-			switch {
-			case left > 0:
-			case failed != nil:
-				n.after(n.s.lease/20, func() { n.done(a, failed) })
-			default:
-				n.importParts(a, all)
-			}
-		})
+	var failure error
+	sealed := func(found []*leases.Lease, err error) {
+		all = append(all, found...)
+		failure = errors.Join(failure, err)
+		remaining--
+		if remaining > 0 {
+			return
+		}
+
+		if failure != nil {
+			n.after(s.lease/20, func() { n.done(action, failure) })
+			return
+		}
+		n.importParts(action, all, 0)
+	}
+
+	for shard := range count {
+		seal := fallback.NewSeal(uint32(shard), s.params.Shards, s.rules, n.writeNonce, action.Epoch, action.RaftEpoch)
+		n.rewrite(shard, seal, sealed)
 	}
 }
 
 // leasesPerPart is small so that imports have several parts.
 const leasesPerPart = 2
 
-func (n *node) importParts(a authority.Import, all []*leases.Lease) {
-	end := func(res table.Result, err error) {
-		if err == nil && res.Outcome != table.Staged && res.Outcome != table.Imported {
-			err = errNoWindow
-		}
-		if err != nil || res.Outcome == table.Imported {
-			n.done(a, err)
-		}
-	}
-
-	var next func(rest []*leases.Lease)
-	next = func(rest []*leases.Lease) {
-		if len(rest) == 0 {
-			n.proposeInternal(&table.Op{Kind: table.KindImport, Epoch: a.Epoch, Count: uint32(len(all))}, end)
-			return
-		}
-		some := rest[:min(leasesPerPart, len(rest))]
-		n.proposeInternal(&table.Op{Kind: table.KindImportPart, Epoch: a.Epoch, Leases: some},
-			func(res table.Result, err error) {
-				if err != nil || res.Outcome != table.Staged {
-					n.done(a, errNoWindow)
-					return
-				}
-				next(rest[len(some):])
-			})
-	}
-
-	next(all)
-}
-
-// install copies the table's leases to the shards for a handover (section 8).
-func (n *node) install(a authority.Install) {
-	v := n.server
-	if v == nil {
-		n.after(0, func() { n.done(a, errNotLeading) })
+// importParts stages all[staged:] in the log, one part after another, and then finishes the import.
+func (n *node) importParts(action authority.Import, all []*leases.Lease, staged int) {
+	if staged == len(all) {
+		n.finishImport(action, len(all))
 		return
 	}
-	n.installAll(a, a.Epoch, a.RaftEpoch, slices.Collect(v.table.All()))
+
+	end := min(staged+leasesPerPart, len(all))
+	op := &table.Op{Kind: table.KindImportPart, Epoch: action.Epoch, Leases: all[staged:end]}
+	n.proposeInternal(op, func(res table.Result, err error) {
+		if err != nil || res.Outcome != table.Staged {
+			n.done(action, errNoWindow)
+			return
+		}
+		n.importParts(action, all, end)
+	})
 }
 
-// installAll installs the leases in all shards and then reports the result of a.
-func (n *node) installAll(a authority.Action, epoch, raftEpoch uint32, all []*leases.Lease) {
-	shards := n.s.params.Shards
-	byShard := make([][]*leases.Lease, shards.Count)
-	for _, l := range all {
-		k := n.s.shardOf(l.Name)
-		byShard[k] = append(byShard[k], l)
+// finishImport proposes the op that replaces the lease table with the count staged leases.
+func (n *node) finishImport(action authority.Import, count int) {
+	op := &table.Op{Kind: table.KindImport, Epoch: action.Epoch, Count: uint32(count)}
+	n.proposeInternal(op, func(res table.Result, err error) {
+		if err != nil {
+			n.done(action, err)
+			return
+		}
+
+		if res.Outcome != table.Imported {
+			n.done(action, errNoWindow)
+			return
+		}
+		n.done(action, nil)
+	})
+}
+
+// install copies the leader's leases to the shards for a handover (section 8).
+func (n *node) install(action authority.Install) {
+	if n.server == nil {
+		n.after(0, func() { n.done(action, errNotLeading) })
+		return
 	}
 
-	left := len(byShard)
-	var failed error
-	end := func(_ []*leases.Lease, err error) {
-		failed = errors.Join(failed, err)
-		left--
-		if left == 0 {
-			n.after(0, func() { n.done(a, failed) })
+	n.installAll(action, action.Epoch, action.RaftEpoch, slices.Collect(n.server.table.All()))
+}
+
+// installAll installs the leases in their shards and then reports the result of action. It writes
+// even the shards that get no lease, because an install also closes a shard to reclaims (A9).
+func (n *node) installAll(action authority.Action, epoch, raftEpoch uint32, all []*leases.Lease) {
+	s := n.sim
+
+	byShard := make([][]*leases.Lease, s.params.Shards.Count)
+	for _, lease := range all {
+		shard := s.shardOf(lease.Name)
+		byShard[shard] = append(byShard[shard], lease)
+	}
+
+	remaining := len(byShard)
+	var failure error
+	installed := func(_ []*leases.Lease, err error) {
+		failure = errors.Join(failure, err)
+		remaining--
+		if remaining == 0 {
+			n.after(0, func() { n.done(action, failure) })
 		}
 	}
 
-	for k, held := range byShard {
-		n.rewrite(k, fallback.NewInstall(uint32(k), shards, n.s.rules, func() arbiter.Nonce { return nonce(n.rng) },
-			epoch, raftEpoch, held), end)
+	for shard, held := range byShard {
+		install := fallback.NewInstall(uint32(shard), s.params.Shards, s.rules, n.writeNonce, epoch, raftEpoch, held)
+		n.rewrite(shard, install, installed)
 	}
 }

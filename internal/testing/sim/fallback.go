@@ -13,206 +13,262 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// fallbackLessor serves requests on one node in fallback mode.
+// fallbackLessor serves lease requests on one node in fallback mode.
+//
+// In that mode there is no Raft leader to decide. The leases are split by name into shards, each stored
+// in one register of the arbiter, and every node serves by compare-and-swap on those registers. The
+// production state machine fallback.Shard does that work. This type turns requests into its ops and
+// queues the acquires that wait. Each node has its own queues.
+//
+// Fallback mode usually starts with a grace period. The shards do not know the leases from Raft mode
+// yet, so nothing new is granted while the holders reclaim theirs.
 type fallbackLessor struct {
-	n      *node
-	shards []*shard
-	cfg    fallback.EpochConfig
+	node   *node
+	shards []*shardDriver
+	cfg    fallback.EpochConfig // what the shards were last told to serve; see serving
 
-	queues    [names]waitQueue
-	withdrawn []leases.ID // attempt IDs
+	queues    [numNames]waitQueue
+	withdrawn []leases.ID // attempts whose late acquires must be rejected
 }
 
-// shard drives one fallback.Shard.
-type shard struct {
-	r       *fallbackLessor
+// shardDriver performs the I/O and runs the timer of one fallback.Shard.
+type shardDriver struct {
+	lessor  *fallbackLessor
 	index   int
 	machine *fallback.Shard
-	wake    Time
+	wake    Time // when the timer fires; none is set unless it is in the future
 }
 
 func newFallbackLessor(n *node) *fallbackLessor {
-	r := &fallbackLessor{n: n}
-	for k := range int(n.s.params.Shards.Count) {
-		r.shards = append(r.shards, &shard{r: r, index: k, machine: n.s.newShard(n, k)})
+	s := n.sim
+	fl := &fallbackLessor{node: n}
+
+	for index := range int(s.params.Shards.Count) {
+		machine := fallback.NewShard(uint32(index), s.params.Shards, s.rules, n.writeNonce)
+		machine.SetResponsive(index%2 == 0) // so that some shards retry renewals and reclaims, and some do not
+		fl.shards = append(fl.shards, &shardDriver{lessor: fl, index: index, machine: machine})
 	}
-	return r
+	return fl
 }
 
-func (s *Sim) newShard(n *node, index int) *fallback.Shard {
-	machine := fallback.NewShard(uint32(index), s.params.Shards, s.rules, func() arbiter.Nonce { return nonce(n.rng) })
-	machine.SetResponsive(index%2 == 0) // so that some shards retry renewals and reclaims
-	return machine
+// serving reports whether the node is in fallback mode. Epochs start at 1.
+func (fl *fallbackLessor) serving() bool { return fl.cfg.Epoch != 0 }
+
+func (fl *fallbackLessor) shardFor(name string) *shardDriver {
+	return fl.shards[fl.node.sim.shardOf(name)]
 }
 
-// serve passes any change of epoch or grace period on to the shards.
-func (le *fallbackLessor) serve() {
-	n := le.n
-	cfg := fallback.EpochConfig{}
+// syncEpoch tells the shards when a fallback epoch starts or ends, or its grace period ends.
+func (fl *fallbackLessor) syncEpoch() {
+	n := fl.node
+
+	var cfg fallback.EpochConfig
 	if epoch, ok := n.machine.FallbackEpoch(); ok {
-		root := &n.root
 		cfg = fallback.EpochConfig{
-			Epoch: epoch, RaftEpoch: root.RaftEpoch, GraceDone: root.GraceDone, Ceiling: root.Ceiling(),
+			Epoch:     epoch,
+			RaftEpoch: n.root.RaftEpoch,
+			GraceDone: n.root.GraceDone,
+			Ceiling:   n.root.Ceiling(),
 		}
 	}
-	if cfg == le.cfg {
+	if cfg == fl.cfg {
 		return
 	}
-	if n.s.tracing {
-		n.s.trace("%s serves in fallback: epoch %d, raft epoch %d, grace done %v",
+
+	if n.sim.tracing {
+		n.sim.trace("%s serves in fallback: epoch %d, raft epoch %d, grace done %v",
 			n.name, cfg.Epoch, cfg.RaftEpoch, cfg.GraceDone)
 	}
-	if cfg.Epoch != le.cfg.Epoch {
-		for i := range le.queues {
-			q := &le.queues[i]
-			for _, c := range q.waiting {
-				n.reply(c.request, response{err: errNoWindow})
-			}
-			q.waiting = nil
+
+	// The queues end with their epoch.
+	if cfg.Epoch != fl.cfg.Epoch {
+		for name := range fl.queues {
+			fl.queues[name].rejectWaiting(n)
 		}
 	}
 
-	le.cfg = cfg
-	for _, k := range le.shards {
-		k.machine.Serve(cfg)
-		k.drive()
+	fl.cfg = cfg
+	for _, shard := range fl.shards {
+		shard.machine.Serve(cfg)
+		shard.drive()
 	}
 
-	for i := range le.queues {
-		le.advance(i)
+	// The end of the grace period lets waiters proceed.
+	for name := range fl.queues {
+		fl.advance(name)
 	}
 }
 
 // drive performs the shard's next action or sets its timer.
-func (k *shard) drive() {
-	n := k.r.n
-	act, at := k.machine.Next(n.clock())
-	switch act := act.(type) {
+func (shard *shardDriver) drive() {
+	n := shard.lessor.node
+	now := n.clock()
+
+	action, wake := shard.machine.Next(now)
+	switch action := action.(type) {
 	case fallback.Load:
-		began := n.clock()
-		n.s.arbiter.load(n, 1+k.index, func(reg arbiter.Register, err error) {
-			k.handleEvents(k.machine.Loaded(began, n.clock(), reg, err))
+		n.sim.arbiter.load(n, shardKey(shard.index), func(reg arbiter.Register, err error) {
+			shard.handleEvents(shard.machine.Loaded(now, n.clock(), reg, err))
 		})
 	case fallback.Swap:
-		began := n.clock()
-		n.s.arbiter.swap(n, 1+k.index, act.From, act.Write, func(err error) {
-			k.handleEvents(k.machine.Swapped(began, n.clock(), err))
+		n.sim.arbiter.swap(n, shardKey(shard.index), action.From, action.Write, func(err error) {
+			shard.handleEvents(shard.machine.Swapped(now, n.clock(), err))
 		})
 	default:
-		k.wakeAt(at)
+		shard.setTimer(wake)
 	}
 }
 
-func (k *shard) wakeAt(i clock.Instant) {
-	n := k.r.n
-	if i.Sub(n.clock()) > time.Hour {
-		return // no timer is needed
+// setTimer makes sure that drive runs again no later than wake, on the node's clock.
+func (shard *shardDriver) setTimer(wake clock.Instant) {
+	n := shard.lessor.node
+	if wake.Sub(n.clock()) > time.Hour {
+		return // the shard has nothing to wait for
 	}
 
-	at := n.skew.when(i)
-	if k.wake > n.s.now && k.wake <= at {
+	at := n.skew.when(wake)
+	timerPending := shard.wake > n.sim.now
+	if timerPending && shard.wake <= at {
 		return
 	}
 
-	k.wake = at
-	n.s.at(at, &n.process, driver, func() {
-		if k.wake == at {
-			k.wake = 0
-			k.drive()
+	// Events cannot be canceled. A timer that has been replaced does nothing when it fires.
+	shard.wake = at
+	n.at(at, func() {
+		if shard.wake == at {
+			shard.wake = 0
+			shard.drive()
 		}
 	})
 }
 
-// handleEvents continues after a response from the arbiter.
-func (k *shard) handleEvents(events []fallback.Event) {
+// handleEvents acts on what the shard has learned from a response of the arbiter.
+func (shard *shardDriver) handleEvents(events []fallback.Event) {
+	n := shard.lessor.node
+
 	for _, e := range events {
-		if gone, ok := e.(fallback.Gone); ok {
-			if gone.Reason == leases.ReasonExpired {
-				k.r.n.s.counts.Expired++
-			}
-			k.r.advance(nameIndex(gone.Lease.Name))
+		gone, ok := e.(fallback.Gone)
+		if !ok {
+			continue
 		}
-	}
-	if k.machine.Superseded() != 0 {
-		k.r.n.machine.Reread(k.r.n.clock())
-		k.r.n.scheduleDrive()
+
+		if gone.Reason == leases.ReasonExpired {
+			n.sim.counts.Expired++
+		}
+		shard.lessor.advance(nameIndex(gone.Lease.Name))
 	}
 
-	k.drive()
+	// A later epoch in the shard shows that the node's copy of the root register is out of date.
+	if shard.machine.Superseded() != 0 {
+		n.machine.Reread(n.clock())
+		n.scheduleDrive()
+	}
+
+	shard.drive()
 }
 
-// submit proposes op to the shard for its name.
-func (le *fallbackLessor) submit(op table.Op, done func(table.Result, error)) {
-	n := le.n
-	k := le.shards[n.s.shardOf(op.Name)]
-	k.machine.Propose(op, func(res table.Result, err error) {
+// submit proposes op to the shard for its name, and passes the result to done.
+func (fl *fallbackLessor) submit(op table.Op, done func(table.Result, error)) {
+	shard := fl.shardFor(op.Name)
+	shard.machine.Propose(op, func(res table.Result, err error) {
 		// Defer the callback so that it does not reenter the shard.
-		n.after(0, func() { done(res, err) })
+		fl.node.after(0, func() { done(res, err) })
 	})
-	k.drive()
+	shard.drive()
 }
 
-func (le *fallbackLessor) handle(q *request) {
-	op := table.Op{Name: leaseNames[q.name], Session: q.session, Token: q.token}
-	switch q.kind {
+// handle serves a request. The node must be in fallback mode.
+func (fl *fallbackLessor) handle(req *request) {
+	switch req.kind {
 	case acquire:
-		le.acquire(q)
+		fl.acquire(req)
 	case renew:
-		op.Kind = table.KindRenew
-		le.renew(q, op)
+		fl.renew(req, holderOp(table.KindRenew, req))
 	case reclaim:
-		if le.n.s.rules.On(rules.ReclaimProof) &&
-			le.n.root.ProofKey.Verify(leases.Ref{Name: op.Name, Token: op.Token}, q.proof) != nil {
-			// A rejection, so that the continuity check (I4) fails if a real holder's proof is ever refused.
-			le.n.reply(q, response{err: &leases.NotHeldError{Name: op.Name, Token: op.Token}})
+		fl.reclaim(req)
+	case release:
+		fl.endLease(req, holderOp(table.KindRelease, req))
+	case withdraw:
+		fl.withdraw(req)
+	case transfer:
+		fl.transfer(req)
+	case grantDomain, reserve:
+		fl.submit(delegationOp(req), func(res table.Result, err error) {
+			fl.node.reply(req, delegationResponse(req, res, err))
+		})
+	}
+}
+
+// holderOp returns an op on the lease of the request's sender.
+func holderOp(kind table.Kind, req *request) table.Op {
+	return table.Op{Kind: kind, Name: leaseNames[req.name], Session: req.session, Token: req.token}
+}
+
+// reclaim restores a lease that the shard may not know. Only the proof shows that it was granted.
+func (fl *fallbackLessor) reclaim(req *request) {
+	n := fl.node
+
+	if n.sim.rules.On(rules.ReclaimProof) {
+		ref := leases.Ref{Name: leaseNames[req.name], Token: req.token}
+		if err := n.root.ProofKey.Verify(ref, req.proof); err != nil {
+			// Report the lease as not held, so that checkRejection notices if the proof was genuine.
+			n.fail(req, req.notHeldError())
 			return
 		}
-		op.Kind = table.KindReclaim
-		op.Epoch = q.epoch
-		op.TTL = q.ttl
-		le.renew(q, op)
-	case release:
-		op.Kind = table.KindRelease
-		le.finish(q, op)
-	case withdraw:
-		le.withdrawn = append(le.withdrawn, q.attempt)
-		le.queues[q.name].drop(le.n, q.attempt)
-		op.Kind = table.KindWithdraw
-		op.Attempt = q.attempt
-		le.finish(q, op)
-	case transfer:
-		le.transfer(q, op)
-	case grantDomain, reserve:
-		le.submit(delegationOp(q), func(res table.Result, err error) { le.n.reply(q, delegationResponse(q, res, err)) })
 	}
+
+	op := holderOp(table.KindReclaim, req)
+	op.Epoch = req.epoch
+	op.TTL = req.ttl
+	fl.renew(req, op)
 }
 
-// renew handles a renewal or reclaim.
-func (le *fallbackLessor) renew(q *request, op table.Op) {
-	le.submit(op, func(res table.Result, err error) {
+// renew submits a renewal or reclaim.
+func (fl *fallbackLessor) renew(req *request, op table.Op) {
+	n := fl.node
+
+	fl.submit(op, func(res table.Result, err error) {
 		if op.Kind == table.KindReclaim {
-			le.n.s.counts.reclaimed(res, err)
+			n.sim.counts.addReclaim(res, err)
 		}
-		switch {
-		case err != nil:
-		case res.Outcome == table.Renewed || res.Outcome == table.Reclaimed:
-		case res.Outcome == table.Absent || res.Outcome == table.Closed || res.Outcome == table.Rejected:
-			err = &leases.NotHeldError{Name: op.Name, Token: op.Token}
+		if err != nil {
+			n.fail(req, err)
+			return
+		}
+
+		switch res.Outcome {
+		case table.Renewed, table.Reclaimed:
+			n.reply(req, response{})
+		case table.Absent, table.Closed, table.Rejected:
+			n.fail(req, req.notHeldError())
 		default:
-			err = errNoWindow
+			n.fail(req, errNoWindow)
 		}
-		le.n.reply(q, response{err: err})
 	})
 }
 
-// finish handles a release or withdrawal, which succeeds even if the lease does not exist.
-func (le *fallbackLessor) finish(q *request, op table.Op) {
-	le.submit(op, func(res table.Result, err error) {
-		if isGrace(err) {
-			err = nil
-		}
-		le.n.reply(q, response{err: err})
-	})
+// withdraw cancels an attempt, whether it is waiting, has been granted or has yet to arrive.
+func (fl *fallbackLessor) withdraw(req *request) {
+	fl.withdrawn = append(fl.withdrawn, req.attempt)
+	fl.queues[req.name].withdraw(fl.node, req.attempt)
+
+	op := holderOp(table.KindWithdraw, req)
+	op.Attempt = req.attempt
+	fl.endLease(req, op)
+}
+
+// endLease submits a release or withdrawal.
+func (fl *fallbackLessor) endLease(req *request, op table.Op) {
+	fl.submit(op, func(_ table.Result, err error) { fl.replyEnded(req, err) })
+}
+
+// replyEnded responds to a request that gives up a lease. It succeeds even if the lease does not
+// exist, or is unknown during the grace period.
+func (fl *fallbackLessor) replyEnded(req *request, err error) {
+	if isGrace(err) {
+		err = nil
+	}
+	fl.node.reply(req, response{err: err})
 }
 
 func isGrace(err error) bool {
@@ -220,108 +276,110 @@ func isGrace(err error) bool {
 	return errors.As(err, &grace)
 }
 
-func (le *fallbackLessor) acquire(q *request) {
-	n := le.n
-	waiters := &le.queues[q.name]
+func (fl *fallbackLessor) acquire(req *request) {
+	n := fl.node
+	q := &fl.queues[req.name]
+
 	switch {
-	case slices.Contains(le.withdrawn, q.attempt):
-		n.reply(q, response{err: withdrawnError(q)})
-	case waiters.replace(n, q):
+	case slices.Contains(fl.withdrawn, req.attempt):
+		n.fail(req, req.withdrawnError())
+	case q.replace(n, req):
+		// The retry has taken its attempt's place.
+	case q.empty():
+		// The cached shard may be stale, so let the op find out whether the name is free.
+		q.waiting = append(q.waiting, &pendingAcquire{request: req})
+		fl.proposeFirst(req.name)
+	case req.wait:
+		q.waiting = append(q.waiting, &pendingAcquire{request: req, waited: true})
 	default:
-		first := waiters.proposed == nil && len(waiters.waiting) == 0
-		waiters.waiting = append(waiters.waiting, &pendingAcquire{request: q, waited: !first})
-		if !first && !q.wait {
-			waiters.remove(q.attempt)
-			n.reply(q, response{err: errHeld})
-			return
-		}
-		if first {
-			le.propose(q.name)
-		}
-	}
-
-	le.updateWaiters(q.name)
-}
-
-// updateWaiters speeds up polling of the name's shard while clients are waiting.
-func (le *fallbackLessor) updateWaiters(name int) {
-	k := le.shards[le.n.s.shardOf(leaseNames[name])]
-	k.machine.SetHasWaiters(leaseNames[name], len(le.queues[name].waiting) > 0)
-	k.drive()
-}
-
-// advance proposes the head of the queue if the cache shows the name as free.
-func (le *fallbackLessor) advance(name int) {
-	q := &le.queues[name]
-	if q.proposed != nil || len(q.waiting) == 0 || !le.cfg.GraceDone {
+		n.fail(req, errHeld)
 		return
 	}
-	if le.shards[le.n.s.shardOf(leaseNames[name])].machine.Find(leaseNames[name]) != nil {
-		return
-	}
-	le.propose(name)
+
+	fl.updateWaiters(req.name)
 }
 
-// propose submits the acquire at the head of the queue.
-func (le *fallbackLessor) propose(name int) {
-	q := &le.queues[name]
-	c := q.waiting[0]
-	q.waiting = q.waiting[1:]
-	q.proposed = c
-	epoch := le.cfg.Epoch
-	a := c.request
-	le.submit(table.Op{
-		Kind: table.KindAcquire, Name: leaseNames[name], Session: a.session, Attempt: a.attempt, TTL: a.ttl,
-	}, func(res table.Result, err error) {
+// updateWaiters tells a name's shard whether clients are waiting. It then polls its register more
+// often, because another node may free the name.
+func (fl *fallbackLessor) updateWaiters(name int) {
+	shard := fl.shardFor(leaseNames[name])
+	shard.machine.SetHasWaiters(leaseNames[name], len(fl.queues[name].waiting) > 0)
+	shard.drive()
+}
+
+// advance proposes the first waiter's acquire, if the cached shard shows the name as free.
+func (fl *fallbackLessor) advance(name int) {
+	if !fl.queues[name].canPropose() || !fl.cfg.GraceDone {
+		return
+	}
+
+	shard := fl.shardFor(leaseNames[name])
+	if shard.machine.Find(leaseNames[name]) == nil {
+		fl.proposeFirst(name)
+	}
+}
+
+// proposeFirst submits the acquire at the head of a name's queue.
+func (fl *fallbackLessor) proposeFirst(name int) {
+	q := &fl.queues[name]
+	pending := q.startProposal()
+	epoch := fl.cfg.Epoch
+
+	fl.submit(pending.request.acquireOp(), func(res table.Result, err error) {
 		q.proposed = nil
-		stays := c.request.wait && le.cfg.Epoch == epoch && !slices.Contains(le.withdrawn, c.request.attempt)
+
+		req := pending.request // a retry may have replaced the one that was submitted
+		mayWait := req.wait && fl.cfg.Epoch == epoch && !slices.Contains(fl.withdrawn, req.attempt)
+		held := err == nil && res.Outcome == table.Rejected
+		grantableLater := held || isGrace(err)
+
 		switch {
-		case err == nil && (res.Outcome == table.Granted || res.Outcome == table.Repeated):
-			le.n.reply(c.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: c.waited}})
-		case stays && (err == nil && res.Outcome == table.Rejected || isGrace(err)):
-			c.waited = true
-			q.waiting = append([]*pendingAcquire{c}, q.waiting...)
+		case mayWait && grantableLater:
+			pending.waited = true
+			q.pushFront(pending)
 		case err != nil:
-			le.n.reply(c.request, response{err: err})
+			fl.node.fail(req, err)
+		case res.Outcome == table.Granted || res.Outcome == table.Repeated:
+			fl.node.reply(req, response{grant: leases.Grant{Token: res.Lease.Token, Waited: pending.waited}})
 		default:
-			le.n.reply(c.request, response{err: errHeld})
+			fl.node.fail(req, errHeld)
 		}
-		le.advance(name)
-		le.updateWaiters(name)
+
+		fl.advance(name)
+		fl.updateWaiters(name)
 	})
 }
 
-// transfer passes the lease to this node's first waiter, or releases it if there is none.
-func (le *fallbackLessor) transfer(q *request, op table.Op) {
-	waiters := &le.queues[q.name]
-	if waiters.proposed != nil || len(waiters.waiting) == 0 {
-		op.Kind = table.KindRelease
-		le.finish(q, op)
+// transfer passes the lease to this node's first waiter. If that is not possible, it releases the
+// lease.
+func (fl *fallbackLessor) transfer(req *request) {
+	n := fl.node
+	q := &fl.queues[req.name]
+	if !q.canPropose() {
+		fl.endLease(req, holderOp(table.KindRelease, req))
 		return
 	}
 
-	successor := waiters.waiting[0]
-	waiters.waiting = waiters.waiting[1:]
-	waiters.proposed = successor
-	h := successor.request
-	op.Kind = table.KindTransfer
-	op.Successor = h.session
-	op.Attempt = h.attempt
-	op.TTL = h.ttl
-	le.submit(op, func(res table.Result, err error) {
-		waiters.proposed = nil
+	successor := q.startProposal()
+	op := holderOp(table.KindTransfer, req)
+	op.Successor = successor.request.session
+	op.Attempt = successor.request.attempt
+	op.TTL = successor.request.ttl
+
+	fl.submit(op, func(res table.Result, err error) {
+		q.proposed = nil
+
+		// Both the successor and the former holder wait for a response.
 		switch {
-		case err == nil && res.Outcome == table.Transferred:
-			le.n.reply(successor.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: true}})
 		case errors.Is(err, leases.ErrUnknownOutcome):
-			le.n.reply(successor.request, response{err: err})
+			n.fail(successor.request, err)
+		case err == nil && res.Outcome == table.Transferred:
+			n.reply(successor.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: true}})
 		default:
-			waiters.waiting = append([]*pendingAcquire{successor}, waiters.waiting...)
+			q.pushFront(successor)
 		}
-		if isGrace(err) {
-			err = nil
-		}
-		le.n.reply(q, response{err: err})
-		le.advance(q.name)
+		fl.replyEnded(req, err)
+
+		fl.advance(req.name)
 	})
 }

@@ -213,7 +213,7 @@ func (s *Sim) outages(rng *rand.Rand) {
 			}
 			held = nil
 		})
-		if step := (Step{Kind: Isolate, A: rng.IntN(len(s.nodes)), For: span(1, 3)}); rng.IntN(2) == 0 {
+		if step := (Step{Kind: Isolate, Node: rng.IntN(len(s.nodes)), For: span(1, 3)}); rng.IntN(2) == 0 {
 			at(end-span(0, 0.5), func() { s.apply(step) })
 		}
 		start = end

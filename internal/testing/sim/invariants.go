@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"slices"
@@ -12,169 +13,216 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
+// This file checks the five promises of docs/design/protocol.md:
+//
+//   - I1, authority: the Raft leader and fallback mode, in which any node serves through the arbiter,
+//     never both grant or renew.
+//   - I2, exclusion: at most one client at a time considers a lease valid.
+//   - I3, tokens: a later grant of a name has a higher fencing token, and no token is issued twice.
+//   - I4, continuity: a holder that keeps renewing keeps its lease.
+//   - I5, no resurrection: once a name has been granted again, its earlier lease never reappears.
+//
+// The checks can see what no real process can: every client, node and register at the same instant.
+// The rest of the simulator calls each one at the moments at which its promise could break.
+
 // Violation describes a broken invariant.
 type Violation struct {
-	Invariant string // I1 to I5, "live" (liveness), or "raft" or "script" for a simulator bug
-	At        Time
-	Message   string
+	// Invariant is one of "I1" to "I5", or "live" if the cluster did not recover in time. It is "raft"
+	// or "script" for a bug in the simulated Raft or in a test's script.
+	Invariant string
+
+	At      Time
+	Message string
 }
 
 func (v *Violation) Error() string { return fmt.Sprintf("%s at %v: %s", v.Invariant, v.At, v.Message) }
 
-// violate records a violation if it is the first.
+// violate records a violation, which ends the run. Only the first counts.
 func (s *Sim) violate(invariant, format string, args ...any) {
-	if s.violation == nil && (s.asserted == "" || s.asserted == invariant || invariant == "script") {
-		s.violation = &Violation{invariant, s.now, fmt.Sprintf(format, args...)}
-		if s.tracing {
-			s.trace("%v", s.violation)
-			s.traceState()
-		}
+	checked := s.only == "" || s.only == invariant || invariant == "script"
+	if s.violation != nil || !checked {
+		return
+	}
+
+	s.violation = &Violation{Invariant: invariant, At: s.now, Message: fmt.Sprintf(format, args...)}
+	if s.tracing {
+		s.trace("%v", s.violation)
+		s.traceState()
 	}
 }
 
-// checkWindow checks that n has no open window in fallback mode (I1). It runs after each step of a
-// machine and each change of the root register, so it misses no violation.
+// nameHistory is what the checks remember about the holders of one lease name.
+type nameHistory struct {
+	newestToken  tokens.Token // the highest that a client has held, or 0 if none has
+	newestHolder *attempt     // the attempt that held it, or nil
+	holders      []*attempt   // the attempts whose leases may still be valid
+}
+
+// checkWindow checks the promise that no Raft leader may serve during fallback mode (I1). A leader
+// may serve while its window is open. Time alone only closes windows, so it is enough to check after
+// each step of a node's authority state machine and each change of the root register.
 func (s *Sim) checkWindow(n *node) {
 	if s.root.Mode != authority.Fallback {
 		return
 	}
-	if left, by := n.window(); left > 0 {
+
+	if left, source := n.window(); left > 0 {
 		s.violate("I1", "%s has a window of %v by %s in term %d during fallback epoch %d",
-			n.name, left, by, n.server.term, s.root.Epoch)
+			n.name, left, source, n.server.term, s.root.Epoch)
 	}
 }
 
-// checkHold checks mutual exclusion and token order when a lease starts or is extended (I2, I3).
+// checkHold runs the checks for a client that starts to rely on a lease, or extends it.
 func (s *Sim) checkHold(a *attempt) {
 	token := a.holder.Token()
-	name := a.name
-	s.counts.Holds++
+	s.counts.addHold(token, &s.root)
 	if s.tracing {
-		s.trace("%s holds %s %s for %v", a.c.name, leaseNames[name], show(token), a.holder.Deadline().Sub(a.c.clock()))
+		remaining := a.holder.Deadline().Sub(a.client.clock())
+		s.trace("%s holds %s %s for %v", a.client.name, leaseNames[a.name], formatToken(token), remaining)
 	}
 
-	f := &s.fences[name]
-	for i := 0; i < len(f.holders); {
-		b := f.holders[i]
-		switch {
-		case b == a:
-		case !b.valid():
-			f.holders = append(f.holders[:i], f.holders[i+1:]...)
-			continue
-		case b.c != a.c:
-			s.violate("I2", "%s holds %s with token %s while %s holds it with %s",
-				a.c.name, leaseNames[name], show(token), b.c.name, show(b.holder.Token()))
-		}
-		i++
-	}
-	if !slices.Contains(f.holders, a) {
-		f.holders = append(f.holders, a)
-	}
-
+	s.checkExclusion(a)
 	s.checkTokenUnique(a)
-	if s.root.Mode == authority.Raft && token.Epoch() < s.root.RaftEpoch && s.root.RaftEpoch-token.Epoch() > 1 {
-		s.counts.Kept++
+	s.checkTokenOrder(a)
+}
+
+// checkExclusion checks the promise that while a holds a name, no other client considers its own
+// lease on that name valid (I2). Each client judges by its own clock.
+func (s *Sim) checkExclusion(a *attempt) {
+	history := &s.histories[a.name]
+	history.holders = slices.DeleteFunc(history.holders, func(other *attempt) bool {
+		return other != a && !other.valid()
+	})
+
+	for _, other := range history.holders {
+		if other.client != a.client {
+			s.violate("I2", "%s holds %s with token %s while %s holds it with %s",
+				a.client.name, leaseNames[a.name], formatToken(a.holder.Token()),
+				other.client.name, formatToken(other.holder.Token()))
+		}
 	}
 
-	switch {
-	case token < f.newest || token == f.newest && f.by != a:
-		s.violate("I3", "%s holds %s with token %s after %s held it with %s", a.c.name, leaseNames[name], show(token),
-			f.by.c.name, show(f.newest))
-	case token > f.newest:
-		f.newest = token
-		f.by = a
+	if !slices.Contains(history.holders, a) {
+		history.holders = append(history.holders, a)
 	}
 }
 
-// checkTokenUnique checks that no token is issued twice, even for different names (I3).
+// checkTokenUnique checks the promise that no token is issued twice, even for different names (I3).
 func (s *Sim) checkTokenUnique(a *attempt) {
 	if a.issued {
 		return
 	}
-	a.issued = true
-	for _, b := range s.issued {
-		if b.holder.Token() == a.holder.Token() {
+
+	token := a.holder.Token()
+	for _, other := range s.issued {
+		if other.holder.Token() == token {
 			s.violate("I3", "%s holds %s with token %s, which %s had for %s",
-				a.c.name, leaseNames[a.name], show(a.holder.Token()), b.c.name, leaseNames[b.name])
+				a.client.name, leaseNames[a.name], formatToken(token), other.client.name, leaseNames[other.name])
 		}
 	}
+
+	a.issued = true
 	s.issued = append(s.issued, a)
 }
 
-// fence tracks the highest token that has been held for one name.
-type fence struct {
-	newest  tokens.Token
-	by      *attempt
-	holders []*attempt // attempts that may still be valid
-}
-
-// checkRejection checks that no node reports a valid lease as not held (I4).
-func (s *Sim) checkRejection(n *node, r *request, resp response) {
-	a := r.a
-	if resp.err == nil || r.kind != renew && r.kind != reclaim || a.ended || a.broken || r.token != a.holder.Token() {
+// checkTokenOrder checks the promise that each holder of a name has a higher token than all earlier
+// holders (I3). A resource relies on this when it rejects writes with an older token.
+func (s *Sim) checkTokenOrder(a *attempt) {
+	history := &s.histories[a.name]
+	token := a.holder.Token()
+	if token > history.newestToken {
+		history.newestToken = token
+		history.newestHolder = a
 		return
 	}
-	if errors.Is(resp.err, leases.ErrNotHeld) && a.valid() {
+
+	extendsNewest := token == history.newestToken && history.newestHolder == a
+	if !extendsNewest {
+		s.violate("I3", "%s holds %s with token %s after %s held it with %s",
+			a.client.name, leaseNames[a.name], formatToken(token),
+			history.newestHolder.client.name, formatToken(history.newestToken))
+	}
+}
+
+// checkRejection checks the promise that a holder who keeps renewing keeps its lease (I4): no node may
+// tell a client that it does not hold a lease which is still valid. A node may be unavailable, though.
+func (s *Sim) checkRejection(n *node, req *request, resp response) {
+	isRenewal := req.kind == renew || req.kind == reclaim
+	if !isRenewal || !errors.Is(resp.err, leases.ErrNotHeld) {
+		return
+	}
+
+	// The promise ends when the client gives up the lease or an operator breaks it.
+	a := req.sender
+	if a.ended || a.broken || req.token != a.holder.Token() {
+		return
+	}
+
+	if a.valid() {
 		s.violate("I4", "%s rejects the %s of %s with token %s, which %s still holds",
-			n.name, kinds[r.kind], leaseNames[r.name], show(r.token), a.c.name)
+			n.name, requestNames[req.kind], leaseNames[req.name], formatToken(req.token), a.client.name)
 	}
 }
 
-// written checks a register after a write.
-func (s *Sim) written(key int, old []byte, reg arbiter.Register) {
-	if key >= s.heartbeatKey(0) {
-		return
+// checkNotStale checks the promise that a lease never reappears after a client has held its name with
+// a higher token (I5). The lease was found in where, which is "shard" or "table".
+func (s *Sim) checkNotStale(lease *leases.Lease, where string) {
+	newest := s.histories[nameIndex(lease.Name)].newestToken
+	if lease.Token < newest {
+		s.violate("I5", "%s is in the %s with token %s, which %s superseded",
+			lease.Name, where, formatToken(lease.Token), formatToken(newest))
 	}
-	if key == rootKey {
-		if string(old) != string(reg.Data) {
+}
+
+// committed observes an op the first time that any Raft server applies it.
+func (s *Sim) committed(srv *server, e *entry, res table.Result) {
+	s.counts.addOutcome(res.Outcome)
+
+	// An import replaces the table with the leases from the arbiter. One that a later epoch has
+	// overtaken may contain stale leases, but is never served.
+	importIsCurrent := s.root.Mode == authority.Importing && s.root.Epoch == srv.table.Epoch()
+	if res.Outcome == table.Imported && importIsCurrent {
+		for lease := range srv.table.All() {
+			s.checkNotStale(lease, "table")
+		}
+	}
+
+	if s.tracing {
+		s.trace("%s applies %s", srv.node.name, formatOp(e.op, res))
+	}
+}
+
+// written observes a write to one of the arbiter's registers, at the moment that it takes effect.
+func (s *Sim) written(key int, old []byte, reg arbiter.Register) {
+	switch {
+	case key == rootKey:
+		if !bytes.Equal(old, reg.Data) { // a write that only extends a window changes no data
 			s.rootWritten(reg)
 		}
-		return
+	case key < s.heartbeatKey(0):
+		s.shardWritten(key-firstShardKey, reg)
 	}
+}
 
-	sh, err := table.DecodeShard(reg.Data)
+// shardWritten checks the leases that a node has stored in a shard.
+func (s *Sim) shardWritten(index int, reg arbiter.Register) {
+	shard, err := table.DecodeShard(reg.Data)
 	if err != nil {
-		s.violate("I5", "shard %d: %v", key-1, err)
+		s.violate("I5", "shard %d: %v", index, err)
 		return
 	}
+
 	if s.tracing {
-		s.trace("shard %d: %s", key-1, showShard(sh))
+		s.trace("shard %d: %s", index, formatShard(shard))
 	}
 
-	for _, l := range sh.Leases {
-		s.checkNotStale(l, "shard")
+	for _, lease := range shard.Leases {
+		s.checkNotStale(lease, "shard")
 	}
 }
 
-// checkNotStale checks that a superseded lease has not reappeared (I5).
-func (s *Sim) checkNotStale(l *leases.Lease, where string) {
-	if f := &s.fences[nameIndex(l.Name)]; l.Token < f.newest {
-		s.violate("I5", "%s is in the %s with token %s, which %s superseded",
-			l.Name, where, show(l.Token), show(f.newest))
-	}
-}
-
-// committed counts and checks an op the first time that any server applies it.
-func (s *Sim) committed(v *server, e *entry, res table.Result) {
-	switch res.Outcome {
-	case table.Granted:
-		s.counts.Grants++
-	case table.Broken:
-		s.counts.Breaks++
-	case table.Imported:
-		s.counts.Imports++
-		if s.root.Mode == authority.Importing && s.root.Epoch == v.table.Epoch() {
-			for l := range v.table.All() {
-				s.checkNotStale(l, "table")
-			}
-		}
-	}
-	if s.tracing {
-		s.trace("%s applies %s", v.n.name, showOp(e.op, res))
-	}
-}
-
-// rootWritten records and checks a change of the root register.
+// rootWritten records a change of the root register, which says who may grant leases, and checks that
+// a change to fallback mode leaves no Raft leader serving.
 func (s *Sim) rootWritten(reg arbiter.Register) {
 	root, err := authority.DecodeRoot(reg.Data)
 	if err != nil {
@@ -182,111 +230,20 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 		return
 	}
 
-	before := s.root
+	s.counts.addRootChange(&s.root, &root)
 	s.root = root
 	for _, name := range root.Candidates {
-		s.listed |= 1 << slices.Index(nodeNames[:], name)
+		s.listed.add(nodeIndex(name))
 	}
 
-	s.counts.addRootChange(&before, &root)
 	if s.tracing {
 		s.trace("root: %s, epoch %d, raft epoch %d, group %.2v, owner %v, candidates %v, voters %v, ceiling %v, "+
 			"grace done %v",
 			root.Mode, root.Epoch, root.RaftEpoch, root.Group, root.Owner, root.Candidates, root.Voters,
 			root.Ceiling(), root.GraceDone)
 	}
-	if root.Mode == authority.Fallback {
-		for _, n := range s.nodes {
-			s.checkWindow(n)
-		}
-	}
-}
 
-func (c *Counts) addRootChange(before, root *authority.Root) {
-	if n := len(root.History); n > 0 && (root.Epoch != before.Epoch || root.Mode != before.Mode) {
-		switch h := root.History[n-1]; h.Reason {
-		case authority.Takeover:
-			c.Takeovers++
-			if !root.GraceDone {
-				c.Graces++
-			}
-		case authority.Forced:
-			c.Takeovers++
-			c.Forced++
-		case authority.Abandoned:
-			c.Abandoned++
-		case authority.Handover:
-			c.Handovers++
-		case authority.Bump, authority.Raised:
-			c.Bumps++
-		case authority.Failback:
-			c.Failbacks++
-			if root.Group != before.Group {
-				c.Rebootstraps++
-			}
-		}
+	for _, n := range s.nodes {
+		s.checkWindow(n)
 	}
-	if root.Mode == authority.Fallback && root.GraceDone && !before.GraceDone && root.Epoch == before.Epoch {
-		c.GracesEnded++
-	}
-	if root.CeilingMs != before.CeilingMs {
-		c.Ceilings++
-	}
-}
-
-// Counts holds event totals for one or more runs.
-type Counts struct {
-	Events                                       int // steps, messages, timers and writes
-	Elections, LeaderTransfers                   int
-	Grants, Holds, Expired, Kept                 int
-	Takeovers, Forced, Graces, GracesEnded       int
-	Handovers, Failbacks, Imports, Rebootstraps  int
-	Reclaimed, ReclaimsRejected, Abandoned       int
-	Bumps, Ceilings, Unanimous, InheritedWindows int
-	Surveys, Surveyed, Unacknowledged, Breaks    int
-	LateWrites, BootstrapConflicts               int
-	Delegations, DelegatedGrants, Inherited      int
-}
-
-func (c *Counts) reclaimed(res table.Result, err error) {
-	switch {
-	case err == nil && res.Outcome == table.Reclaimed:
-		c.Reclaimed++
-	case err == nil || res.Outcome != table.Ignored:
-		c.ReclaimsRejected++
-	}
-}
-
-func (c *Counts) add(d Counts) {
-	c.Events += d.Events
-	c.Elections += d.Elections
-	c.LeaderTransfers += d.LeaderTransfers
-	c.Grants += d.Grants
-	c.Holds += d.Holds
-	c.Expired += d.Expired
-	c.Kept += d.Kept
-	c.Takeovers += d.Takeovers
-	c.Forced += d.Forced
-	c.Graces += d.Graces
-	c.GracesEnded += d.GracesEnded
-	c.Handovers += d.Handovers
-	c.Failbacks += d.Failbacks
-	c.Imports += d.Imports
-	c.Abandoned += d.Abandoned
-	c.Rebootstraps += d.Rebootstraps
-	c.Reclaimed += d.Reclaimed
-	c.ReclaimsRejected += d.ReclaimsRejected
-	c.Surveys += d.Surveys
-	c.Surveyed += d.Surveyed
-	c.Unacknowledged += d.Unacknowledged
-	c.Breaks += d.Breaks
-	c.Bumps += d.Bumps
-	c.Ceilings += d.Ceilings
-	c.Unanimous += d.Unanimous
-	c.InheritedWindows += d.InheritedWindows
-	c.Delegations += d.Delegations
-	c.DelegatedGrants += d.DelegatedGrants
-	c.Inherited += d.Inherited
-	c.LateWrites += d.LateWrites
-	c.BootstrapConflicts += d.BootstrapConflicts
 }

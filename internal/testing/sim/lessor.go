@@ -11,370 +11,443 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// lessor serves requests on a Raft leader while its window is open (W2 to W8). It is a minimal
-// model of the real lessor, which uses goroutines and timers and so cannot run here.
+// lessor serves lease requests on a Raft leader. It is a minimal model of the real lessor, which uses
+// goroutines and timers and so cannot run here (W2 to W8).
+//
+// Grants, releases and expiries are ops in the Raft log, which builds the lease table. Renewals are
+// too frequent for that, so deadlines exist only in the lessor's memory.
+//
+// Being the leader is not enough to serve, because another node may take over through the arbiter.
+// The leader also needs an open window: a period in which no takeover can happen. A lessor lasts for
+// one unbroken window in one term. The next one starts again from the table.
+//
+// Each rules.On is a switch that tests turn off, to show that an invariant breaks without that rule.
+// Acquires are in waitqueue.go, the TTL ceiling in ceiling.go, and the last check of a result in
+// acknowledge.go.
 type lessor struct {
-	n         *node
-	v         *server
-	term      uint64
-	opened    clock.Instant // when the term's first window opened
-	stopped   bool          // the window closed or the term ended
-	inflight  int           // proposals without a result
-	onDrained func()        // if not nil, called when inflight reaches 0
+	node    *node
+	server  *server
+	term    uint64
+	opened  clock.Instant // when the window opened; a different value means a different window
+	stopped bool          // the window closed or the term ended; never reset
 
-	unacknowledged []func(error) // results that wait for mayAcknowledge
+	inflight       int           // proposals without a result
+	onDrained      func()        // if not nil, called when inflight reaches 0
+	unacknowledged []func(error) // committed results that wait for mayAcknowledge, oldest first
 
-	deadlines [names]leaseDeadline
-	queues    [names]waitQueue
-	withdrawn []leases.ID // attempt IDs
+	deadlines [numNames]leaseDeadline
+	queues    [numNames]waitQueue
+	withdrawn []leases.ID // attempts whose late acquires must be rejected
 
-	// TTL ceiling state (W5).
-	wantedTTL     time.Duration   // TTL that is waiting for a higher ceiling, or 0
-	limit         time.Duration   // longest TTL accepted while lowering the ceiling, or 0
-	slackSince    Time            // when the ceiling became higher than needed, or 0
-	proposedTTLMs [names]int      // TTL of each name's in-flight proposal
-	domainTTLs    []time.Duration // the same for the domain, which has no queue
+	ceilingState
 }
 
-// leaseDeadline is the leader's unreplicated state for a lease.
+// leaseDeadline is the leader's unreplicated state for a lease. It is zero if the name is free.
 type leaseDeadline struct {
 	token    tokens.Token
 	deadline clock.Instant
 	waited   bool // granted from the queue and not renewed yet
-	expiring bool
+	expiring bool // its expiry has been proposed, so it cannot be renewed
 }
 
-// serveWindow starts a lessor when the window opens and stops it when the window closes.
-func (n *node) serveWindow() {
-	left, by := n.window()
-	if by == authority.ByUnanimity && !n.unanimous {
-		n.s.counts.Unanimous++
-		if n.root.Owner.Term < n.server.term {
-			n.s.counts.InheritedWindows++
-		}
-	}
+// expiryRetryDelay is the wait before a failed expiry is proposed again.
+const expiryRetryDelay = 100 * time.Millisecond
 
-	n.unanimous = by == authority.ByUnanimity
-	t := n.lessor
-	if t != nil && !t.stopped {
-		if t.keepServing(left > 0) {
-			t.acknowledge()
-			t.advanceAll()
+// These errors make a client try again, on any node.
+var (
+	errNoWindow = &leases.UnavailableError{Reason: "no window"}
+	errNoGrace  = &leases.UnavailableError{Reason: "no grace period"}
+)
+
+// syncLessor starts a lessor when the window opens and stops it when the window closes.
+func (n *node) syncLessor() {
+	left, source := n.window()
+	windowOpen := left > 0
+	n.countWindow(source)
+
+	current := n.lessor
+	if current != nil && !current.stopped {
+		if current.keepServing(windowOpen) {
+			current.acknowledge()
+			current.advanceAll()
 			return
 		}
-		t.stop()
-		t.acknowledge()
+
+		current.stop()
+		current.acknowledge()
 	}
 
-	// After a window reopens, serving waits until the earlier proposals are applied (S59).
-	applying := n.s.rules.On(rules.WindowAgain) && t != nil && t.unfinished()
-	if left > 0 && !applying {
-		if v := n.server; n.machine.MayAcknowledge(n.clock(), v.term, n.machine.Opened(v.term), v.voters()) {
-			n.lessor = newLessor(n, v)
+	if !windowOpen {
+		return
+	}
+
+	// A new lessor takes its deadlines from the table. If the window reopens within a term, it must
+	// therefore wait until the previous lessor's proposals are applied (S59).
+	if n.sim.rules.On(rules.WindowAgain) && current != nil && current.unfinished() {
+		return
+	}
+
+	srv := n.server
+	if n.machine.MayAcknowledge(n.clock(), srv.term, n.machine.Opened(srv.term), srv.voters()) {
+		n.lessor = newLessor(n, srv)
+	}
+}
+
+// countWindow counts the times that a leader comes to rely on promises instead of the arbiter.
+func (n *node) countWindow(source authority.WindowSource) {
+	unanimous := source == authority.ByUnanimity
+	if unanimous && !n.unanimous {
+		n.sim.counts.Unanimous++
+		if n.root.Owner.Term < n.server.term {
+			n.sim.counts.InheritedWindows++
 		}
 	}
+	n.unanimous = unanimous
+}
+
+// servesAsLeader reports whether the node has a lessor that may grant and renew now.
+func (n *node) servesAsLeader() bool { return n.lessor != nil && n.lessor.open() }
+
+// newLessor starts serving. It does not know the earlier deadlines, so it assumes that every lease in
+// the table was renewed at the last moment at which an earlier leader could have done so (W4).
+func newLessor(n *node, srv *server) *lessor {
+	s := n.sim
+	le := &lessor{node: n, server: srv, term: srv.term, opened: n.machine.Opened(srv.term)}
+
+	now := n.clock()
+	for lease := range srv.table.All() {
+		deadline := n.machine.Deadline(now, lease.TTL)
+		if !s.rules.On(rules.NewTermDeadlines) {
+			deadline = now
+		}
+		le.track(lease, deadline, false)
+	}
+
+	if s.tracing {
+		left, source := n.window()
+		s.trace("%s serves in term %d, epoch %d: a window of %v by %s",
+			n.name, srv.term, srv.table.Epoch(), left, source)
+	}
+	return le
 }
 
 // keepServing reports whether the lessor should continue. It outlives its term or window only if
 // the corresponding rule is disabled.
-func (le *lessor) keepServing(open bool) bool {
-	v := le.n.server
-	on := le.n.s.rules.On
-	switch {
-	case v != le.v || !v.isLeader:
-		return false
-	case !open:
-		return !on(rules.WindowPropose)
-	case on(rules.WindowTerm) && le.term != v.term, le.opened != le.n.machine.Opened(v.term):
+func (le *lessor) keepServing(windowOpen bool) bool {
+	n := le.node
+	srv := n.server
+	if srv != le.server || !srv.isLeader {
 		return false
 	}
-	le.term = v.term
+	if !windowOpen {
+		return !n.sim.rules.On(rules.WindowPropose)
+	}
+	if n.sim.rules.On(rules.WindowTerm) && le.term != srv.term {
+		return false
+	}
+	if le.opened != n.machine.Opened(srv.term) {
+		return false
+	}
+
+	le.term = srv.term // changes only without WindowTerm
 	return true
 }
 
 // unfinished reports whether proposals may still apply in this term. The next lessor must wait.
 func (le *lessor) unfinished() bool {
-	v := le.n.server
-	return le.inflight > 0 && le.v == v && v.isLeader && le.term == v.term
-}
-
-// newLessor assumes that every lease in the table has just been renewed (W4).
-func newLessor(n *node, v *server) *lessor {
-	t := &lessor{n: n, v: v, term: v.term, opened: n.machine.Opened(v.term)}
-	now := n.clock()
-	for l := range v.table.All() {
-		deadline := n.machine.Deadline(now, l.TTL)
-		if !n.s.rules.On(rules.NewTermDeadlines) {
-			deadline = now
-		}
-		t.track(l, deadline, false)
-	}
-	if n.s.tracing {
-		left, by := n.window()
-		n.s.trace("%s serves in term %d, epoch %d: a window of %v by %s", n.name, v.term, v.table.Epoch(), left, by)
-	}
-	return t
+	srv := le.node.server
+	return le.inflight > 0 && le.server == srv && srv.isLeader && le.term == srv.term
 }
 
 // stop rejects all queued requests, so that none is proposed without a window (S39).
 func (le *lessor) stop() {
 	le.stopped = true
-	if le.n.s.tracing {
-		le.n.s.trace("%s stops serving in term %d", le.n.name, le.term)
+	if s := le.node.sim; s.tracing {
+		s.trace("%s stops serving in term %d", le.node.name, le.term)
 	}
-	for i := range le.queues {
-		q := &le.queues[i]
-		for _, c := range q.waiting {
-			le.n.reply(c.request, response{err: errNoWindow})
-		}
-		q.waiting = nil
+
+	for name := range le.queues {
+		le.queues[name].rejectWaiting(le.node)
 	}
 }
 
-var errNoWindow = &leases.UnavailableError{Reason: "no window"}
+// running reports whether the lessor has been neither stopped nor replaced.
+func (le *lessor) running() bool { return le.node.lessor == le && !le.stopped }
 
-// open reports whether the lessor may grant and renew now.
-func (le *lessor) open() bool {
-	left, _ := le.n.window()
-	return left > 0 && le.n.lessor == le && !le.stopped
+// open reports whether the lessor may grant and renew now. A window can close by the mere passing of
+// time, before syncLessor stops the lessor.
+func (le *lessor) open() bool { return le.node.windowOpen() && le.running() }
+
+// find returns the table's lease of a name, or nil.
+func (le *lessor) find(name int) *leases.Lease {
+	lease, _ := le.server.table.Get(leaseNames[name])
+	return lease
 }
 
 // track sets a lease's deadline and schedules its expiry.
-func (le *lessor) track(l *leases.Lease, deadline clock.Instant, waited bool) {
-	name := nameIndex(l.Name)
-	le.deadlines[name] = leaseDeadline{token: l.Token, deadline: deadline, waited: waited}
-	le.expireAt(name, l.Token, deadline)
+func (le *lessor) track(lease *leases.Lease, deadline clock.Instant, waited bool) {
+	name := nameIndex(lease.Name)
+	le.deadlines[name] = leaseDeadline{token: lease.Token, deadline: deadline, waited: waited}
+	le.scheduleExpiry(name, lease.Token, deadline)
 }
 
-func (le *lessor) expireAt(name int, token tokens.Token, at clock.Instant) {
-	n := le.n
-	n.s.at(n.skew.when(at), &n.process, driver, func() { le.expire(name, token) })
+// forget drops the deadline of a lease that has ended.
+func (le *lessor) forget(name string, token tokens.Token) {
+	if tracked := &le.deadlines[nameIndex(name)]; tracked.token == token {
+		*tracked = leaseDeadline{}
+	}
 }
 
-// expire proposes the expiry of a lease whose deadline has passed (W4).
+func (le *lessor) scheduleExpiry(name int, token tokens.Token, at clock.Instant) {
+	n := le.node
+	n.at(n.skew.when(at), func() { le.expire(name, token) })
+}
+
+// expire proposes the expiry of a lease if its deadline has passed (W4).
 func (le *lessor) expire(name int, token tokens.Token) {
-	n := le.n
-	w := &le.deadlines[name]
-	switch {
-	case n.lessor != le || le.stopped || w.token != token || w.expiring:
+	n := le.node
+	tracked := &le.deadlines[name]
+	if !le.running() || tracked.token != token || tracked.expiring {
 		return
-	case n.clock().Before(w.deadline):
-		le.expireAt(name, token, w.deadline)
+	}
+	if n.clock().Before(tracked.deadline) { // it was renewed since the timer was set
+		le.scheduleExpiry(name, token, tracked.deadline)
 		return
 	}
 
-	w.expiring = true
-	if n.s.tracing {
-		n.s.trace("%s decides to expire %s with token %s", n.name, leaseNames[name], show(token))
+	tracked.expiring = true
+	if n.sim.tracing {
+		n.sim.trace("%s decides to expire %s with token %s", n.name, leaseNames[name], formatToken(token))
 	}
 
-	le.propose(&table.Op{Kind: table.KindExpire, Name: leaseNames[name], Token: token},
-		func(res table.Result, err error) {
-			if w := &le.deadlines[name]; err != nil && w.token == token {
-				w.expiring = false
-				le.expireAt(name, token, n.clock().Add(retryDelay))
-			}
-		})
+	op := &table.Op{Kind: table.KindExpire, Name: leaseNames[name], Token: token}
+	le.propose(op, func(_ table.Result, err error) {
+		if err != nil && tracked.token == token {
+			tracked.expiring = false
+			le.scheduleExpiry(name, token, n.clock().Add(expiryRetryDelay))
+		}
+	})
 }
 
-const retryDelay = 100 * time.Millisecond
-
-// propose submits op in the current epoch, and retries if an epoch bump overtakes it.
+// propose submits op in the table's current epoch, and passes the result to done.
 func (le *lessor) propose(op *table.Op, done func(table.Result, error)) {
-	n := le.n
-	op.Epoch = le.v.table.Epoch()
-	le.inflight++
-	le.v.propose(op, le.term, batch, le.precondition(), le.afterCheck(func(res table.Result, err error) {
+	handleResult := func(res table.Result, err error) {
 		le.inflight--
-		switch {
-		case err == nil && res.Outcome == table.StaleEpoch && n.lessor == le && !le.stopped:
-			again := *op
-			le.propose(&again, done)
-			return
-		case err == nil && res.Outcome == table.StaleEpoch:
+
+		// An epoch bump overtook the op, which therefore had no effect.
+		if err == nil && res.Outcome == table.StaleEpoch {
+			if le.running() {
+				again := *op // the log still refers to the original
+				le.propose(&again, done)
+				return
+			}
 			err = errNoWindow
 		}
-		if err == nil && (res.Outcome == table.Freed || res.Outcome == table.Transferred) {
+
+		endedLease := res.Outcome == table.Freed || res.Outcome == table.Transferred
+		if err == nil && endedLease {
 			le.forget(res.End.Name, res.End.Token)
 		}
+
 		done(res, err)
+
 		if le.inflight == 0 && le.onDrained != nil {
 			le.onDrained()
 		}
-		if n.lessor == le && !le.stopped {
+		if le.running() {
 			le.advanceAll()
 		}
-	}))
+	}
+
+	op.Epoch = le.server.table.Epoch()
+	le.inflight++
+	le.server.propose(op, le.term, batch, le.checkWindowOpen, le.whenAcknowledged(handleResult))
 }
 
-// precondition returns a check that the window is still open when an op reaches the log (W2).
-func (le *lessor) precondition() func() error {
-	if !le.n.s.rules.On(rules.WindowPropose) {
-		return nil
+// checkWindowOpen rejects an op if the window has closed while it waited for the log (W2).
+func (le *lessor) checkWindowOpen() error {
+	if le.node.sim.rules.On(rules.WindowPropose) && !le.node.windowOpen() {
+		return errNoWindow
 	}
-	return func() error {
-		if left, _ := le.n.window(); left <= 0 {
-			return errNoWindow
-		}
-		return nil
-	}
+	return nil
 }
 
-func (le *lessor) forget(name string, token tokens.Token) {
-	if w := &le.deadlines[nameIndex(name)]; w.token == token {
-		*w = leaseDeadline{}
-	}
-}
-
-// appliedForeign handles an op proposed by an earlier leader. A lessor that started with a
-// caught-up table never sees one (S6).
-func (n *node) appliedForeign(v *server, res table.Result) {
-	t := n.lessor
-	if t == nil || t.v != v {
+// appliedForeign handles an op that an earlier leader proposed. A lessor sees one only if it started
+// before its table had caught up, which the protocol forbids (S6).
+func (n *node) appliedForeign(srv *server, res table.Result) {
+	le := n.lessor
+	if le == nil || le.server != srv {
 		return
 	}
+
 	switch res.Outcome {
 	case table.Granted, table.Transferred:
-		t.track(res.Lease, n.clock().Add(leases.AddDrift(res.Lease.TTL)), false)
+		le.track(res.Lease, n.deadlineAfter(res.Lease.TTL), false)
 	case table.Freed:
-		t.forget(res.End.Name, res.End.Token)
+		le.forget(res.End.Name, res.End.Token)
 	}
 }
 
-func (le *lessor) handle(r *request) {
-	switch r.kind {
+// deadlineAfter returns when a lease that is granted or renewed now may be expired. It allows for a
+// holder whose clock is slower than the node's.
+func (n *node) deadlineAfter(ttl time.Duration) clock.Instant {
+	return n.clock().Add(leases.AddDrift(ttl))
+}
+
+// handle serves a request. The lessor must be open.
+func (le *lessor) handle(req *request) {
+	switch req.kind {
 	case acquire:
-		le.acquire(r)
+		le.acquire(req)
 	case renew:
-		le.renew(r)
-	case reclaim:
-		le.n.reply(r, response{err: errNoGrace})
+		le.renew(req)
+	case reclaim: // only fallback mode accepts reclaims
+		le.node.fail(req, errNoGrace)
 	case release:
-		le.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
+		le.release(req)
 	case withdraw:
-		le.withdraw(r)
+		le.withdraw(req)
 	case transfer:
-		le.transfer(r)
+		le.transfer(req)
 	case grantDomain, reserve:
-		le.delegation(r)
+		le.handleDelegation(req)
 	}
-}
-
-var errNoGrace = &leases.UnavailableError{Reason: "no grace period"}
-
-// find returns the lease of a name, or nil.
-func (le *lessor) find(name int) *leases.Lease {
-	l, _ := le.v.table.Get(leaseNames[name])
-	return l
 }
 
 // renew extends a deadline in memory, without writing to the log (W3).
-func (le *lessor) renew(r *request) {
-	if le.tryRenew(r) {
-		le.n.reply(r, response{})
+func (le *lessor) renew(req *request) {
+	n := le.node
+	if le.tryRenew(req) {
+		n.reply(req, response{})
 		return
 	}
 
-	le.quorumCheck(func(ok bool) { // only the current leader may reject a renewal (V1)
-		switch {
-		case !ok:
-			le.n.reply(r, response{err: errNoWindow})
-		case le.tryRenew(r):
-			le.n.reply(r, response{})
-		default:
-			le.n.reply(r, response{err: &leases.NotHeldError{Name: leaseNames[r.name], Token: r.token}})
+	// A rejection makes the holder give up its lease. A deposed leader might reject one that its
+	// successor has granted or renewed, so first confirm the leadership (V1).
+	le.quorumCheck(func(confirmed bool) {
+		if !confirmed {
+			n.fail(req, errNoWindow)
+			return
 		}
+		if le.tryRenew(req) {
+			n.reply(req, response{})
+			return
+		}
+		n.fail(req, req.notHeldError())
 	})
 }
 
-func (le *lessor) tryRenew(r *request) bool {
-	l := le.find(r.name)
-	w := &le.deadlines[r.name]
-	now := le.n.clock()
-	if l == nil || l.Token != r.token || l.Session != r.session || l.Broken || w.token != r.token || w.expiring ||
-		!now.Before(w.deadline) {
+// tryRenew extends the deadline and returns true if the sender still holds the lease.
+func (le *lessor) tryRenew(req *request) bool {
+	lease := le.find(req.name)
+	if !req.fromHolderOf(lease) || lease.Broken {
 		return false
 	}
-	w.deadline = max(w.deadline, now.Add(leases.AddDrift(l.TTL)))
-	w.waited = false
+
+	tracked := &le.deadlines[req.name]
+	if tracked.token != req.token || tracked.expiring || !le.node.clock().Before(tracked.deadline) {
+		return false
+	}
+
+	tracked.deadline = max(tracked.deadline, le.node.deadlineAfter(lease.TTL))
+	tracked.waited = false
 	return true
 }
 
-// finish handles a release or withdrawal, which succeeds even if the lease does not exist.
-func (le *lessor) finish(r *request, op table.Op) {
-	op.Name = leaseNames[r.name]
-	op.Session = r.session
-	le.propose(&op, func(_ table.Result, err error) { le.n.reply(r, response{err: err}) })
-}
-
-func (le *lessor) withdraw(r *request) {
-	le.withdrawn = append(le.withdrawn, r.attempt)
-	le.queues[r.name].drop(le.n, r.attempt)
-	le.finish(r, table.Op{Kind: table.KindWithdraw, Attempt: r.attempt})
-}
-
-// transfer passes the lease to the first waiter, or releases it if there is none (W8).
-func (le *lessor) transfer(r *request) {
-	q := &le.queues[r.name]
-	l := le.find(r.name)
-	if q.proposed != nil || l == nil || l.Token != r.token || l.Session != r.session || len(q.waiting) == 0 {
-		le.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
+// quorumCheck finds out, in one round trip, whether this node is still the serving leader.
+func (le *lessor) quorumCheck(done func(confirmed bool)) {
+	n := le.node
+	if !n.sim.rules.On(rules.QuorumCheck) {
+		done(true)
 		return
 	}
 
-	successor := q.waiting[0]
-	if !le.allows(successor.request.ttl) {
-		le.finish(r, table.Op{Kind: table.KindRelease, Token: r.token})
+	n.after(2*n.latency(), func() { done(le.server.hasQuorum(le.term) && le.open()) })
+}
+
+func (le *lessor) release(req *request) {
+	le.endLease(req, table.Op{Kind: table.KindRelease, Token: req.token})
+}
+
+// withdraw cancels an attempt, whether it is waiting, has been granted or has yet to arrive.
+func (le *lessor) withdraw(req *request) {
+	le.withdrawn = append(le.withdrawn, req.attempt)
+	le.queues[req.name].withdraw(le.node, req.attempt)
+	le.endLease(req, table.Op{Kind: table.KindWithdraw, Attempt: req.attempt})
+}
+
+// endLease proposes a release or withdrawal, which succeeds even if the lease does not exist.
+func (le *lessor) endLease(req *request, op table.Op) {
+	op.Name = leaseNames[req.name]
+	op.Session = req.session
+	le.propose(&op, func(_ table.Result, err error) { le.node.reply(req, response{err: err}) })
+}
+
+// transfer passes the lease to the first waiter. If that is not possible, it releases the lease (W8).
+func (le *lessor) transfer(req *request) {
+	n := le.node
+	q := &le.queues[req.name]
+	if !q.canPropose() || !req.fromHolderOf(le.find(req.name)) {
+		le.release(req)
+		return
+	}
+	if !le.admitTTL(q.waiting[0].request.ttl) {
+		le.release(req)
 		return
 	}
 
-	q.waiting = q.waiting[1:]
-	q.proposed = successor
-	h := successor.request
-	le.proposedTTLMs[r.name] = int(h.ttl / time.Millisecond)
-	le.propose(&table.Op{
-		Kind: table.KindTransfer, Name: leaseNames[r.name], Session: r.session, Token: r.token,
-		Successor: h.session, Attempt: h.attempt, TTL: h.ttl,
-	}, func(res table.Result, err error) {
+	successor := q.startProposal()
+	le.setProposedTTL(req.name, successor.request.ttl)
+
+	op := &table.Op{
+		Kind:      table.KindTransfer,
+		Name:      leaseNames[req.name],
+		Session:   req.session,
+		Token:     req.token,
+		Successor: successor.request.session,
+		Attempt:   successor.request.attempt,
+		TTL:       successor.request.ttl,
+	}
+	le.propose(op, func(res table.Result, err error) {
 		q.proposed = nil
-		le.proposedTTLMs[r.name] = 0
+		le.setProposedTTL(req.name, 0)
+
+		// Both the successor and the former holder wait for a response.
 		switch {
-		case err == nil && res.Outcome == table.Transferred:
+		case err != nil:
+			n.fail(successor.request, errNoWindow)
+		case res.Outcome == table.Transferred:
 			le.grant(successor, res.Lease)
-		case le.stopped || err != nil:
-			le.n.reply(successor.request, response{err: errNoWindow})
+		case le.stopped:
+			n.fail(successor.request, errNoWindow)
 		default:
-			q.waiting = append([]*pendingAcquire{successor}, q.waiting...)
+			q.pushFront(successor)
 		}
-		le.n.reply(r, response{err: err})
+		n.reply(req, response{err: err})
 	})
 }
 
-// drain waits for pending proposals and then for a barrier (section 8, S9).
-func (n *node) drain(a authority.Drain) {
-	done := false
-	end := func(err error) {
-		if !done {
-			done = true
-			n.done(a, err)
-		}
-	}
+// drain prepares a handover to fallback mode, which copies the table to the arbiter. So that no op
+// applies after the copy, it waits for the pending proposals and then for a barrier (section 8, S9).
+func (n *node) drain(action authority.Drain) {
+	end := n.doneOnce(action)
 
 	barrier := func() {
-		v := n.server
-		if v == nil || !v.isLeader {
+		if !n.leads() {
 			n.after(0, func() { end(errNotLeading) })
 			return
 		}
-		v.append(entry{proposal: &proposal{func(_ table.Result, err error) { end(err) }}})
-		v.scheduleReplicate()
+
+		p := &proposal{done: func(_ table.Result, err error) { end(err) }}
+		n.server.append(entry{proposal: p})
+		n.server.scheduleReplicate()
 	}
 
-	n.after(n.s.lease/2, func() { end(errDeposed) })
-	if t := n.lessor; t != nil && t.inflight > 0 {
-		t.onDrained = barrier
+	n.after(n.sim.lease/2, func() { end(errDeposed) }) // a timeout
+
+	if le := n.lessor; le != nil && le.inflight > 0 {
+		le.onDrained = barrier
 		return
 	}
-
 	barrier()
 }

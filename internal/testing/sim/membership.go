@@ -9,167 +9,219 @@ import (
 	"github.com/coordd/coordd/internal/protocol/table"
 )
 
-// configuration is a Raft group's membership. It is immutable and shared between logs.
+// This file changes the membership of a simulated Raft group, as the real leader does without an
+// operator: it adds the servers that join, promotes them to voters and removes those that were
+// replaced. It must keep two lists in the arbiter's root register in step:
+//
+//   - The takeover candidates are the nodes that may end Raft mode when the leader falls silent. A
+//     node becomes a candidate before it becomes a voter (W6).
+//   - The voter record tells a node that has taken over whose logs to search for leases. It must be
+//     empty while the voters change, or that search could ask the wrong servers (A4).
+
+// configuration is a Raft group's membership. Logs share it, so a change creates a new one.
 type configuration struct {
-	voters, members incarnations
-	voterIDs        []string // cached by server.voters
+	voters   serverSet
+	members  serverSet // includes the voters
+	voterIDs []string  // sorted server IDs of the voters; nil until server.voters needs them
 }
 
 var emptyConfig = &configuration{}
 
-// incarnations is a set of servers, sorted by ID.
-type incarnations []*server
+// serverSet is an immutable set of servers, sorted by id.
+type serverSet []*server
 
-// nodes returns the servers' nodes as a bit set.
-func (l incarnations) nodes() (nodes uint32) {
-	for _, w := range l {
-		nodes |= 1 << w.n.id
+func (set serverSet) contains(srv *server) bool { return slices.Contains(set, srv) }
+
+func (set serverSet) with(srv *server) serverSet {
+	i := 0
+	for i < len(set) && set[i].id < srv.id {
+		i++
+	}
+	return slices.Insert(slices.Clone(set), i, srv)
+}
+
+func (set serverSet) without(srv *server) serverSet {
+	return slices.DeleteFunc(slices.Clone(set), func(other *server) bool { return other == srv })
+}
+
+func (set serverSet) nodes() nodeSet {
+	var nodes nodeSet
+	for _, srv := range set {
+		nodes.add(srv.node.id)
 	}
 	return nodes
 }
 
-func (l incarnations) String() string {
-	var text []string
-	for _, w := range l {
-		text = append(text, fmt.Sprint(w.n.name, ".", w.id))
+func (set serverSet) String() string {
+	var labels []string
+	for _, srv := range set {
+		labels = append(labels, srv.label())
 	}
-	return fmt.Sprint(text)
+	return fmt.Sprint(labels)
 }
 
-func (l incarnations) contains(w *server) bool { return slices.Contains(l, w) }
+// label identifies the server within its group.
+func (srv *server) label() string { return fmt.Sprint(srv.node.name, ".", srv.id) }
 
-func (l incarnations) with(w *server) incarnations {
-	at := 0
-	for at < len(l) && l[at].id < w.id {
-		at++
-	}
-	return slices.Insert(slices.Clone(l), at, w)
-}
-
-func (l incarnations) without(w *server) incarnations {
-	return slices.DeleteFunc(slices.Clone(l), func(o *server) bool { return o == w })
-}
-
-// reconcileMembers makes at most one membership change. A new incarnation joins as a nonvoter and
-// is promoted once it is a takeover candidate (W6). A replaced incarnation is removed.
-func (v *server) reconcileMembers() {
-	switch {
-	case !v.caughtUp() || v.changing() || v.s.now < v.changeDelayedUntil:
+// reconcileMembers runs on every tick of a leader, and starts at most one change. Raft allows only
+// one uncommitted change at a time.
+func (srv *server) reconcileMembers() {
+	changePending := srv.hasUncommittedChange() || srv.sim.now < srv.changeDelayedUntil
+	if !srv.caughtUp() || changePending {
 		return
-	case v.table.Epoch() == 0:
-		if v.commit == len(v.log) {
-			v.append(entry{op: v.g.bootstrapOp(), decided: v.term})
-			v.scheduleReplicate()
+	}
+
+	// A new group initializes its lease table before it admits anyone.
+	if srv.table.Epoch() == 0 {
+		if srv.commit == len(srv.log) {
+			srv.append(entry{op: srv.group.bootstrapOp(), decidedTerm: srv.term})
+			srv.scheduleReplicate()
 		}
 		return
 	}
 
-	current := v.last().config
-	for _, w := range v.g.servers {
+	current := srv.config()
+	for _, peer := range srv.group.servers {
 		switch {
-		case !current.members.contains(w):
-			if w.n.server == w && v.reaches(w) && w.reaches(v) {
-				v.configure(current.voters, current.members.with(w))
+		case !current.members.contains(peer):
+			if peer.node.server == peer && srv.connectedTo(peer) {
+				srv.configure(current.voters, current.members.with(peer))
 				return
 			}
-		case w != v && v.replaced(w):
-			v.changeVoters(current.voters.without(w), current.members.without(w))
+		case peer != srv && srv.seesReplacement(peer):
+			srv.changeVoters(current.voters.without(peer), current.members.without(peer))
 			return
-		case !current.voters.contains(w) && v.match[w.id] == len(v.log) && v.reaches(w) && v.mayVote(w):
-			v.changeVoters(current.voters.with(w), current.members)
+		case !current.voters.contains(peer) && srv.mayPromote(peer):
+			srv.changeVoters(current.voters.with(peer), current.members)
 			return
 		}
 	}
 }
 
-// changing reports whether a membership change is uncommitted.
-func (v *server) changing() bool {
-	for i := len(v.log) - 1; i >= v.commit; i-- {
-		if v.log[i].changes {
+// bootstrapOp returns the first op in the group's log.
+func (g *group) bootstrapOp() *table.Op {
+	return &table.Op{
+		Kind:          table.KindBootstrap,
+		Epoch:         g.firstEpoch,
+		Cluster:       g.id,
+		InitialVoters: 1,
+		Shards:        g.sim.params.Shards,
+	}
+}
+
+func (srv *server) hasUncommittedChange() bool {
+	for i := len(srv.log) - 1; i >= srv.commit; i-- {
+		if srv.log[i].changesConfig {
 			return true
 		}
 	}
 	return false
 }
 
-// replaced reports whether a newer incarnation of w's node is connected to v.
-func (v *server) replaced(w *server) bool {
-	other := w.n.server
-	return other != nil && other != w && other.g == v.g && v.reaches(other) && other.reaches(v)
+// seesReplacement reports whether peer's node is connected to srv as a newer server of the group.
+func (srv *server) seesReplacement(peer *server) bool {
+	current := peer.node.server
+	if current == nil || current == peer {
+		return false
+	}
+	return current.group == srv.group && srv.connectedTo(current)
 }
 
-func (v *server) mayVote(w *server) bool {
-	return !v.s.rules.On(rules.CandidatesVoters) || v.n.machine.IsCandidate(w.n.name)
+// mayPromote reports whether peer has the whole log, is reachable and is a takeover candidate.
+func (srv *server) mayPromote(peer *server) bool {
+	if srv.match[peer.id] != len(srv.log) || !srv.reaches(peer) {
+		return false
+	}
+	return !srv.sim.rules.On(rules.CandidatesVoters) || srv.node.machine.IsCandidate(peer.node.name)
 }
 
-// changeVoters asks for the voter record to be cleared, and changes the voters if it has been. The
-// change can be delayed until the voters are on record again, even into a later term (A4).
-func (v *server) changeVoters(voters, members incarnations) {
-	s := v.s
-	n := v.n
-	from := v.last().config
-	v.changingVotersUntil = s.now + 2*s.heartbeat
+// changeVoters asks the authority state machine to empty the voter record. If it has done so already,
+// changeVoters goes on to change the voters. Otherwise a later tick tries again.
+func (srv *server) changeVoters(voters, members serverSet) {
+	s := srv.sim
+	n := srv.node
+	from := srv.config()
+
+	srv.changingVotersUntil = s.now + 2*s.heartbeat
 	n.scheduleDrive()
 	if !n.machine.MayChangeVoters() {
 		return
 	}
-	if len(voters) < len(from.voters) && n.chance(10*s.p.SlowBatch) {
-		v.changeDelayedUntil = s.now + Time(n.rng.Int64N(int64(s.lease)))
+
+	// Sometimes hold up a removal. It may then reach the log when the old voters are on record again,
+	// even in a later term, and the protocol must cope with that (A4).
+	removesVoter := len(voters) < len(from.voters)
+	if removesVoter && n.chance(10*s.profile.SlowBatch) {
+		srv.changeDelayedUntil = s.now + randomDuration(n.rng, s.lease)
 	}
 
-	s.at(max(s.now, v.changeDelayedUntil), &n.process, raftLoop, func() {
-		if v.caughtUp() && v.last().config == from {
-			v.configure(voters, members)
+	s.at(max(s.now, srv.changeDelayedUntil), &n.process, raftLoop, func() {
+		if srv.caughtUp() && srv.config() == from {
+			srv.configure(voters, members)
 		}
 	})
 }
 
-func (v *server) configure(voters, members incarnations) {
-	if v.s.tracing {
-		v.s.trace("%s changes the configuration to voters %v of members %v", v.n.name, voters, members)
+// configure appends a new membership to the leader's log.
+func (srv *server) configure(voters, members serverSet) {
+	if s := srv.sim; s.tracing {
+		s.trace("%s changes the configuration to voters %v of members %v", srv.node.name, voters, members)
 	}
-	v.append(entry{changes: true, config: &configuration{voters: voters, members: members}})
-	v.append(entry{}) // a barrier makes the configuration stable
-	v.scheduleReplicate()
-	v.n.scheduleDrive()
+
+	srv.append(entry{changesConfig: true, config: &configuration{voters: voters, members: members}})
+	srv.append(entry{}) // a barrier, so that the voters become stable
+
+	srv.scheduleReplicate()
+	srv.node.scheduleDrive()
 }
 
-// candidates returns the bit set of nodes that are takeover candidates while alive: all members of
-// the latest and the committed configuration (W6).
-func (v *server) candidates() uint32 {
-	nodes := v.last().config.members.nodes()
-	if v.changing() {
-		nodes |= v.entryAt(v.commit).config.members.nodes()
+// voters returns the latest voters, for the voter record. They are stable, and may be recorded, once
+// they have committed an entry after the one that made them voters (A4).
+func (srv *server) voters() authority.Voters {
+	config := srv.config()
+	if config.voterIDs == nil && len(config.voters) > 0 {
+		for _, voter := range config.voters {
+			config.voterIDs = append(config.voterIDs, voter.serverID)
+		}
+		slices.Sort(config.voterIDs)
+	}
+
+	stable := srv.isLeader && srv.commit > 0 && srv.entryAt(srv.commit-1).config == config
+	return authority.Voters{IDs: config.voterIDs, Stable: stable}
+}
+
+// candidates returns the nodes that should be takeover candidates while they are alive. A member
+// that is being removed stays one until its removal is committed (W6).
+func (srv *server) candidates() nodeSet {
+	nodes := srv.config().members.nodes()
+	if srv.hasUncommittedChange() {
+		nodes |= srv.entryAt(srv.commit).config.members.nodes()
 	}
 	return nodes
 }
 
-func (v *server) asMember() authority.Member {
-	return authority.Member{Name: v.n.name, ServerID: fmt.Sprint(v.n.name, ".", v.id), Address: v.n.name}
+// asMember returns the server's entry in the root register's list of members.
+func (srv *server) asMember() authority.Member {
+	return authority.Member{Name: srv.node.name, ServerID: srv.label(), Address: srv.node.name}
 }
 
-// rootMembers returns the members that leader v lists: those of its configuration, and those listed already.
-func (v *server) rootMembers() (all []authority.Member) {
-	for _, n := range v.s.nodes {
-		member, found := v.n.root.Member(n.name)
-		for _, w := range v.last().config.members {
-			if w.n == n {
-				member = w.asMember()
+// rootMembers returns the members that the leader wants the root register to list: those of its
+// configuration, and those that are listed already.
+func (srv *server) rootMembers() []authority.Member {
+	var members []authority.Member
+	for _, n := range srv.sim.nodes {
+		// If a node has several servers in the configuration, the newest counts.
+		member, found := srv.node.root.Member(n.name)
+		for _, peer := range srv.config().members {
+			if peer.node == n {
+				member = peer.asMember()
 				found = true
 			}
 		}
 
 		if found {
-			all = append(all, member)
+			members = append(members, member)
 		}
 	}
-
-	return all
-}
-
-// bootstrapOp returns the first op in the group's log.
-func (g *group) bootstrapOp() *table.Op {
-	return &table.Op{
-		Kind: table.KindBootstrap, Epoch: g.firstEpoch, Cluster: g.id, InitialVoters: 1, Shards: g.s.params.Shards,
-	}
+	return members
 }

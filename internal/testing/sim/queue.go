@@ -2,145 +2,171 @@ package sim
 
 import "time"
 
+// This file is the simulator's event loop. Whatever would be a message, a timer or a goroutine in a
+// real cluster is a function that runs at a given simulated time. Events run in order of time, and
+// then in the order in which they were scheduled, so a run is deterministic.
+//
+// An event can belong to a process. That is how crashes and pauses work: a crash drops the process's
+// events, and a pause postpones them.
+
 // Time is the true time since the start of a run. Simulated processes see only their own clocks.
 type Time = time.Duration
 
-// class identifies a part of a process that can stall independently, like a goroutine.
-type class uint8
+// forever is later than the end of any run.
+const forever = Time(time.Hour)
+
+// processPart identifies a part of a process that can stall independently, like a goroutine.
+type processPart uint8
 
 const (
-	driver   class = iota // runs the state machines; a client has no other part
-	raftLoop              // runs Raft
-	batch                 // proposes client ops
-	internal              // proposes imports and bumps
-	classes
+	driver   processPart = iota // runs the state machines; a client has no other part
+	raftLoop                    // runs Raft
+	batch                       // proposes client ops to Raft
+	internal                    // proposes the node's own ops: imports and epoch bumps
+	numParts
 )
 
-// process is a node or client, which can crash and pause.
+// process is what a node and a client have in common: they can crash and pause.
 type process struct {
-	generation  uint32        // incremented by crashes and starts; older events are dropped
-	pausedUntil [classes]Time // when each part resumes
-	parked      [classes][]parked
+	generation  uint32                  // incremented by crashes and starts; older events are dropped
+	pausedUntil [numParts]Time          // when each part resumes; a time in the past if it is running
+	parked      [numParts][]parkedEvent // the events that became due during each part's pause
 }
 
-// parked is an event deferred by a pause.
-type parked struct {
-	seq uint64
-	event
-}
+func (p *process) paused(part processPart, now Time) bool { return p.pausedUntil[part] > now }
 
 type event struct {
-	proc       *process // nil for events outside any process
-	generation uint32
-	part       class
+	owner      *process    // nil if no crash or pause affects the event
+	generation uint32      // the owner's, when the event was scheduled
+	part       processPart // ignored without an owner
 	do         func()
 }
 
-// heapItem orders an event. It contains no pointers, so moving it needs no write barrier.
+// parkedEvent is an event that a pause has postponed.
+type parkedEvent struct {
+	seq uint64 // its original heapItem.seq
+	event
+}
+
+// queue is a binary min-heap of future events.
+//
+// Every event passes through it, so it is written for speed. The heap holds small items without
+// pointers, which move without the garbage collector's write barriers. The events themselves stay
+// in place in a separate slice.
+type queue struct {
+	heap   []heapItem
+	events []event
+	free   []int32 // unused indexes in events
+	seq    uint64  // the last sequence number given out
+}
+
 type heapItem struct {
 	at    Time
 	seq   uint64 // breaks ties
 	event int32  // index in queue.events
 }
 
-func (t heapItem) before(u heapItem) bool { return t.at < u.at || t.at == u.at && t.seq < u.seq }
-
-// queue is a min-heap of future events.
-type queue struct {
-	heap   []heapItem
-	events []event
-	free   []int32 // unused indexes in events
-	seq    uint64
+func (item heapItem) before(other heapItem) bool {
+	if item.at != other.at {
+		return item.at < other.at
+	}
+	return item.seq < other.seq
 }
 
 func (q *queue) push(at Time, seq uint64, e event) {
-	var index int32
-	if n := len(q.free); n > 0 {
-		index = q.free[n-1]
-		q.free = q.free[:n-1]
-		q.events[index] = e
-	} else {
-		index = int32(len(q.events))
-		q.events = append(q.events, e)
-	}
+	item := heapItem{at: at, seq: seq, event: q.store(e)}
+	q.heap = append(q.heap, item)
 
-	t := heapItem{at, seq, index}
-	q.heap = append(q.heap, t)
-	h := q.heap
-	i := len(q.heap) - 1
+	// Move later parents down until the item's place is found.
+	heap := q.heap
+	i := len(heap) - 1
 	for i > 0 {
-		up := (i - 1) / 2
-		if !t.before(h[up]) {
+		parent := (i - 1) / 2
+		if !item.before(heap[parent]) {
 			break
 		}
-		h[i] = h[up]
-		i = up
+		heap[i] = heap[parent]
+		i = parent
 	}
-
-	h[i] = t
+	heap[i] = item
 }
 
-func (q *queue) pop() (heapItem, event) {
-	h := q.heap
-	first := h[0]
-	n := len(h) - 1
-	last := h[n]
-	h = h[:n]
-	q.heap = h
-	i := 0
-	for {
-		down := 2*i + 1
-		if down >= n {
-			break
-		}
-		if down+1 < n && h[down+1].before(h[down]) {
-			down++
-		}
-		if !h[down].before(last) {
-			break
-		}
-		h[i] = h[down]
-		i = down
+// store puts e into q.events and returns its index.
+func (q *queue) store(e event) int32 {
+	if len(q.free) == 0 {
+		q.events = append(q.events, e)
+		return int32(len(q.events) - 1)
 	}
-	if n > 0 {
-		h[i] = last
+
+	last := len(q.free) - 1
+	index := q.free[last]
+	q.free = q.free[:last]
+	q.events[index] = e
+	return index
+}
+
+// pop removes and returns the earliest event. The queue must not be empty.
+func (q *queue) pop() (heapItem, event) {
+	first := q.heap[0]
+	size := len(q.heap) - 1
+	last := q.heap[size]
+	q.heap = q.heap[:size]
+
+	// Move earlier children up into the gap until the last item's place is found.
+	heap := q.heap
+	i := 0
+	for child := 1; child < size; child = 2*i + 1 {
+		if child+1 < size && heap[child+1].before(heap[child]) {
+			child++
+		}
+		if !heap[child].before(last) {
+			break
+		}
+		heap[i] = heap[child]
+		i = child
+	}
+	if size > 0 {
+		heap[i] = last
 	}
 
 	e := q.events[first.event]
-	q.events[first.event].do = nil
+	q.events[first.event].do = nil // lets the closure be collected
 	q.free = append(q.free, first.event)
 	return first, e
 }
 
-// at schedules do at time t.
-func (s *Sim) at(t Time, proc *process, part class, do func()) {
-	s.queue.seq++
-	e := event{proc: proc, part: part, do: do}
-	if proc != nil {
-		e.generation = proc.generation
+// at schedules do at time t, or now if t has passed. The owner may be nil.
+func (s *Sim) at(t Time, owner *process, part processPart, do func()) {
+	e := event{owner: owner, part: part, do: do}
+	if owner != nil {
+		e.generation = owner.generation
 	}
+
+	s.queue.seq++
 	s.queue.push(max(t, s.now), s.queue.seq, e)
 }
 
-// after schedules do after a delay of d.
-func (s *Sim) after(d time.Duration, proc *process, part class, do func()) {
-	s.at(s.now+d, proc, part, do)
+// after is like at, but takes a delay.
+func (s *Sim) after(delay time.Duration, owner *process, part processPart, do func()) {
+	s.at(s.now+delay, owner, part, do)
 }
 
-// step runs the next event. It returns false if none is due by end.
-func (s *Sim) step(end Time) bool {
+// runNext advances the time to the next event and runs it. It returns false if none is due by end.
+func (s *Sim) runNext(end Time) bool {
 	for len(s.queue.heap) > 0 && s.queue.heap[0].at <= end {
-		t, e := s.queue.pop()
-		s.now = t.at
-		if p := e.proc; p != nil {
-			if e.generation != p.generation {
-				continue
+		item, e := s.queue.pop()
+		s.now = item.at
+
+		if owner := e.owner; owner != nil {
+			if e.generation != owner.generation {
+				continue // the process has crashed or started since
 			}
-			if p.pausedUntil[e.part] > s.now {
-				s.park(p, t.seq, e)
+			if owner.paused(e.part, s.now) {
+				s.park(owner, item.seq, e)
 				continue
 			}
 		}
+
 		s.counts.Events++
 		e.do()
 		return true
@@ -148,35 +174,44 @@ func (s *Sim) step(end Time) bool {
 	return false
 }
 
-// park defers an event until its part resumes.
+// park postpones an event until its part resumes.
 func (s *Sim) park(p *process, seq uint64, e event) {
-	waiting := &p.parked[e.part]
-	*waiting = append(*waiting, parked{seq, e})
-	if len(*waiting) == 1 {
-		s.at(p.pausedUntil[e.part], nil, driver, func() { s.unpark(p, e.part) })
+	p.parked[e.part] = append(p.parked[e.part], parkedEvent{seq: seq, event: e})
+
+	// One call of unpark serves all events of the pause.
+	if len(p.parked[e.part]) == 1 {
+		s.scheduleUnpark(p, e.part)
 	}
 }
 
-// unpark requeues the parked events in scheduling order, unless the pause was extended.
-func (s *Sim) unpark(p *process, part class) {
+func (s *Sim) scheduleUnpark(p *process, part processPart) {
+	s.at(p.pausedUntil[part], nil, driver, func() { s.unpark(p, part) })
+}
+
+// unpark returns a part's parked events to the queue. They run in the order in which they were
+// scheduled, which need not be the order in which they became due.
+func (s *Sim) unpark(p *process, part processPart) {
 	waiting := p.parked[part]
-	switch {
-	case len(waiting) == 0:
-	case p.pausedUntil[part] > s.now:
-		s.at(p.pausedUntil[part], nil, driver, func() { s.unpark(p, part) })
-	default:
-		p.parked[part] = nil
-		for _, w := range waiting {
-			s.queue.push(s.now, w.seq, w.event)
-		}
+	if len(waiting) == 0 {
+		return
+	}
+	if p.paused(part, s.now) { // the pause was extended
+		s.scheduleUnpark(p, part)
+		return
+	}
+
+	p.parked[part] = nil
+	for _, parked := range waiting {
+		s.queue.push(s.now, parked.seq, parked.event)
 	}
 }
 
 // resume ends the pause of the given parts, or of all parts if none is given.
-func (s *Sim) resume(p *process, parts ...class) {
+func (s *Sim) resume(p *process, parts ...processPart) {
 	if len(parts) == 0 {
-		parts = []class{driver, raftLoop, batch, internal}
+		parts = []processPart{driver, raftLoop, batch, internal}
 	}
+
 	for _, part := range parts {
 		p.pausedUntil[part] = 0
 		s.unpark(p, part)

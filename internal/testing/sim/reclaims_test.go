@@ -16,10 +16,16 @@ const z = 2
 
 // forgesReclaim makes a faulty client reclaim a lease that it was never granted.
 func (s *Sim) forgesReclaim(client, name, node int, token tokens.Token, ttl time.Duration) stage {
-	return do(s.clients[client].name+" reclaims "+leaseNames[name]+" with forged token "+show(token), func() {
+	return do(s.clients[client].name+" reclaims "+leaseNames[name]+" with forged token "+formatToken(token), func() {
 		c := s.clients[client]
 		s.connectOnly(client, node)
-		at := &attempt{c: c, name: name, id: nonce(c.rng), ttl: ttl, holder: holder.New(leaseNames[name], ttl, s.rules)}
+		at := &attempt{
+			client: c,
+			name:   name,
+			id:     nonce(c.rng),
+			ttl:    ttl,
+			holder: holder.New(leaseNames[name], ttl, s.rules),
+		}
 		at.holder.Attempted(c.clock())
 		at.holder.Granted(leases.Grant{Token: token, Waited: true}, c.clock())
 		c.attempts[name] = at

@@ -29,7 +29,7 @@ func newLossyArbiter(s *Sim) *lossyArbiter {
 		return l.store(n).Load(context.Background(), l.key(key))
 	}
 	s.arbiter.writeThrough = func(c *write) error {
-		return l.store(c.n).CompareAndSwap(context.Background(), l.key(c.key), c.from, c.w)
+		return l.store(c.node).CompareAndSwap(context.Background(), l.key(c.key), c.from, c.value)
 	}
 	return l
 }
@@ -138,7 +138,7 @@ func recoverySeals(s *Sim) {
 	l := newLossyArbiter(s)
 	s.script(stages(
 		s.settled(0), s.holdsInFallback(),
-		do("n1 stops reading the root register", func() { s.arbiter.rootHiddenFrom = 1 }),
+		do("n1 stops reading the root register", func() { s.arbiter.rootHiddenFrom = s.nodes[1] }),
 		s.wait(s.lease), l.lose(rootKey), l.recover(), s.gets(b, x, 2, s.lease),
 	)...)
 }

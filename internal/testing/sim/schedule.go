@@ -6,196 +6,231 @@ import (
 	"time"
 )
 
+// A schedule is the list of things that happen to a cluster from outside: faults, client requests and
+// operator commands, each at a fixed time. It is generated before the run and is plain data, so that
+// a failure report can print it and Shrink can remove steps from it. apply.go executes the steps.
+
+// Step is one event of a schedule. Its Kind says which of the other fields matter.
+type Step struct {
+	At   Time
+	Kind StepKind
+
+	Node, Peer int // indexes of two nodes
+	Client     int // index of a client
+	Name       int // index in leaseNames
+
+	For     time.Duration // how long a fault lasts
+	TTL     time.Duration // for Acquire
+	Waiting bool          // for Acquire: queue if the name is held
+}
+
 // StepKind is the type of a Step.
 type StepKind uint8
 
-// The kinds of steps. A and B are nodes, C is a client, X is a lease name and For is a duration.
+// The kinds of steps. The comments refer to the fields of Step. The order of the constants affects
+// which schedule a seed generates.
 const (
-	Crash         StepKind = iota // A crashes and restarts after For
-	Wipe                          // like Crash, but A loses its data
+	Crash         StepKind = iota // Node crashes, and restarts after For
+	Wipe                          // like Crash, but Node loses its data
 	WipeAll                       // all nodes crash and lose their data
-	Pause                         // A pauses
-	StallRaft                     // only A's Raft loop pauses
-	StallDriver                   // only A's driver pauses
-	CutNodes                      // messages from A to B are lost
-	Partition                     // messages between A and B are lost
-	Isolate                       // A is cut off from all other nodes
-	CutArbiter                    // A is cut off from the arbiter
+	Pause                         // Node pauses
+	StallRaft                     // only Node's Raft loop pauses
+	StallDriver                   // only Node's driver, which runs its state machines, pauses
+	CutNodes                      // messages from Node to Peer are lost
+	Partition                     // messages between Node and Peer are lost
+	Isolate                       // Node is cut off from all other nodes
+	CutArbiter                    // Node is cut off from the arbiter
 	CutArbiterAll                 // all nodes are cut off from the arbiter
-	DropResponses                 // the arbiter's responses to A are lost
-	Throttle                      // the arbiter rejects A's requests
-	Slow                          // A's writes reach the arbiter late
-	CutClient                     // C is cut off from A
-	IsolateClient                 // C is cut off from all nodes
-	PauseClient                   // C pauses
-	RestartClient                 // C restarts with a new session
-	Acquire                       // C acquires X, or retries its current attempt
-	Release                       // C releases X
-	Withdraw                      // C withdraws its attempt for X
-	Transfer                      // C transfers X
-	MoveLeader                    // A transfers leadership to B, if it is the leader
-	Handover                      // the leader starts a handover
-	Unpin                         // an operator allows failback
+	DropResponses                 // the arbiter's responses to Node are lost
+	Throttle                      // the arbiter rejects Node's requests
+	Slow                          // Node's writes reach the arbiter late
+	CutClient                     // Client is cut off from Node
+	IsolateClient                 // Client is cut off from all nodes
+	PauseClient                   // Client pauses
+	RestartClient                 // Client restarts with a new session
+	Acquire                       // Client acquires Name, or retries its current attempt
+	Release                       // Client releases Name
+	Withdraw                      // Client withdraws its attempt for Name
+	Transfer                      // Client passes Name on to the first waiter
+	MoveLeader                    // Node transfers leadership to Peer, if it is the leader
+	Handover                      // the leader starts a planned change to fallback mode
+	Unpin                         // an operator allows the return to Raft mode
 	Pin                           // an operator pins the cluster in fallback mode
-	Force                         // all takeover candidates are wiped and A is forced to take over
-	Split                         // A and B are cut off from the other nodes
-	Break                         // an operator breaks the latest lease on X
-	MoveDomain                    // the delegate hands its domain over to A and B
+	Force                         // all takeover candidates are wiped and Node is forced to take over
+	Split                         // Node and Peer are cut off from the other nodes
+	Break                         // an operator breaks the latest lease on Name
+	MoveDomain                    // the delegate hands its domain over to Node and Peer, which compete
 	ReleaseDomain                 // the delegate releases its domain, if it is idle
 	stepKinds
 )
 
 var stepNames = [stepKinds]string{
-	Crash: "crash", Wipe: "wipe", WipeAll: "wipe all", Pause: "pause", StallRaft: "stall Raft",
-	StallDriver: "stall driver",
-	CutNodes:    "cut nodes", Partition: "partition", Isolate: "isolate", CutArbiter: "cut arbiter",
+	Crash:         "crash",
+	Wipe:          "wipe",
+	WipeAll:       "wipe all",
+	Pause:         "pause",
+	StallRaft:     "stall Raft",
+	StallDriver:   "stall driver",
+	CutNodes:      "cut nodes",
+	Partition:     "partition",
+	Isolate:       "isolate",
+	CutArbiter:    "cut arbiter",
 	CutArbiterAll: "cut arbiter all",
-	DropResponses: "drop responses", Throttle: "throttle", Slow: "slow", CutClient: "cut client",
+	DropResponses: "drop responses",
+	Throttle:      "throttle",
+	Slow:          "slow",
+	CutClient:     "cut client",
 	IsolateClient: "isolate client",
-	PauseClient:   "pause client", RestartClient: "restart client", Acquire: "acquire", Release: "release",
-	Withdraw: "withdraw", Transfer: "transfer",
-	MoveLeader: "move leader", Handover: "handover", Unpin: "unpin", Pin: "pin", Force: "force", Split: "split",
-	Break:      "break",
-	MoveDomain: "move domain", ReleaseDomain: "release domain",
+	PauseClient:   "pause client",
+	RestartClient: "restart client",
+	Acquire:       "acquire",
+	Release:       "release",
+	Withdraw:      "withdraw",
+	Transfer:      "transfer",
+	MoveLeader:    "move leader",
+	Handover:      "handover",
+	Unpin:         "unpin",
+	Pin:           "pin",
+	Force:         "force",
+	Split:         "split",
+	Break:         "break",
+	MoveDomain:    "move domain",
+	ReleaseDomain: "release domain",
 }
 
 func (k StepKind) String() string { return stepNames[k] }
 
-// Step is one event of a schedule.
-type Step struct {
-	At      Time
-	Kind    StepKind
-	A, B    int
-	C, X    int
-	For     time.Duration
-	TTL     time.Duration
-	Waiting bool
-}
+// String returns the step's line in a trace or a failure report.
+func (s Step) String() string { return fmt.Sprintf("%9.3f  %s", s.At.Seconds(), s.describe()) }
 
-// String describes the step for a failure report.
-// It is a flat switch with one case for each kind of step.
+// describe is a flat switch with one case for each kind of step.
 //
 //gocyclo:ignore
-func (s Step) String() string {
-	a := nodeNames[s.A]
-	b := nodeNames[s.B]
-	c := fmt.Sprintf("c%d", s.C)
-	x := leaseNames[s.X]
-	duration := " for " + seconds(s.For)
-	var desc string
+func (s Step) describe() string {
+	node := nodeNames[s.Node]
+	peer := nodeNames[s.Peer]
+	client := fmt.Sprintf("c%d", s.Client)
+	name := leaseNames[s.Name]
+	duration := " for " + formatSeconds(s.For)
+
 	switch s.Kind {
 	case Crash:
-		desc = a + " crashes, and is down" + duration
+		return node + " crashes, and is down" + duration
 	case Wipe:
-		desc = a + " loses its data and is down" + duration
+		return node + " loses its data and is down" + duration
 	case WipeAll:
-		desc = "all nodes lose their data and are down" + duration
+		return "all nodes lose their data and are down" + duration
 	case Pause:
-		desc = a + " is paused" + duration
+		return node + " is paused" + duration
 	case StallRaft:
-		desc = a + "'s Raft loop stalls" + duration
+		return node + "'s Raft loop stalls" + duration
 	case StallDriver:
-		desc = a + "'s driver stalls" + duration
+		return node + "'s driver stalls" + duration
 	case CutNodes:
-		desc = a + " cannot send to " + b + duration
+		return node + " cannot send to " + peer + duration
 	case Partition:
-		desc = a + " and " + b + " are partitioned" + duration
+		return node + " and " + peer + " are partitioned" + duration
 	case Isolate:
-		desc = a + " is cut off from the other nodes" + duration
+		return node + " is cut off from the other nodes" + duration
 	case CutArbiter:
-		desc = a + " is cut off from the arbiter" + duration
+		return node + " is cut off from the arbiter" + duration
 	case CutArbiterAll:
-		desc = "the arbiter is cut off" + duration
+		return "the arbiter is cut off" + duration
 	case DropResponses:
-		desc = a + " gets no responses from the arbiter" + duration
+		return node + " gets no responses from the arbiter" + duration
 	case Throttle:
-		desc = a + " is throttled by the arbiter" + duration
+		return node + " is throttled by the arbiter" + duration
 	case Slow:
-		desc = a + "'s writes reach the arbiter late" + duration
+		return node + "'s writes reach the arbiter late" + duration
 	case CutClient:
-		desc = c + " and " + a + " are partitioned" + duration
+		return client + " and " + node + " are partitioned" + duration
 	case IsolateClient:
-		desc = c + " is cut off" + duration
+		return client + " is cut off" + duration
 	case PauseClient:
-		desc = c + " is paused" + duration
+		return client + " is paused" + duration
 	case RestartClient:
-		desc = c + " restarts with a new session"
+		return client + " restarts with a new session"
 	case Acquire:
-		desc = c + " requests " + x + " with a TTL of " + seconds(s.TTL)
+		desc := client + " requests " + name + " with a TTL of " + formatSeconds(s.TTL)
 		if s.Waiting {
 			desc += ", and waits"
 		}
+		return desc
 	case Release:
-		desc = c + " releases " + x
+		return client + " releases " + name
 	case Withdraw:
-		desc = c + " withdraws its attempt for " + x
+		return client + " withdraws its attempt for " + name
 	case Transfer:
-		desc = c + " transfers " + x
+		return client + " transfers " + name
 	case MoveLeader:
-		desc = a + " transfers leadership to " + b
+		return node + " transfers leadership to " + peer
 	case Handover:
-		desc = "the leader starts a handover"
+		return "the leader starts a handover"
 	case Unpin:
-		desc = "an operator allows failback"
+		return "an operator allows failback"
 	case Pin:
-		desc = "an operator pins fallback mode"
-	case Split:
-		desc = a + " and " + b + " are cut off from the other nodes" + duration
-	case Break:
-		desc = "an operator breaks " + x
-	case MoveDomain:
-		desc = "the delegate hands over to " + a + " and " + b
-	case ReleaseDomain:
-		desc = "the delegate releases its domain, if it is idle"
+		return "an operator pins fallback mode"
 	case Force:
-		desc = "unless " + a +
-			" is a candidate, it is forced to take over; the candidates are wiped and down for an extra " +
-			seconds(s.For)
+		return "unless " + node + " is a candidate, it is forced to take over; " +
+			"the candidates are wiped and down for an extra " + formatSeconds(s.For)
+	case Split:
+		return node + " and " + peer + " are cut off from the other nodes" + duration
+	case Break:
+		return "an operator breaks " + name
+	case MoveDomain:
+		return "the delegate hands over to " + node + " and " + peer
+	case ReleaseDomain:
+		return "the delegate releases its domain, if it is idle"
 	}
-	return fmt.Sprintf("%9.3f  %s", s.At.Seconds(), desc)
+	return ""
 }
 
-// generate returns the random schedule for seed.
+// generate returns the random schedule for seed, as the run's profile shapes it.
 func (s *Sim) generate(seed uint64) []Step {
-	rng := rand.New(rand.NewPCG(seed, 2))
-	p := &s.p
-	total := 0
-	for _, w := range p.Weights {
-		total += w
+	rng := newRand(seed, scheduleStream)
+
+	at := 2 * s.lease // leaves time for the bootstrap
+	if s.profile.Early {
+		at = 0
 	}
 
-	steps := make([]Step, p.Steps)
-	t := 2 * s.lease // leave time for bootstrap
-	if p.Early {
-		t = 0
-	}
-
+	// Exponentially distributed gaps give both bursts of steps and quiet periods.
+	steps := make([]Step, s.profile.Steps)
 	for i := range steps {
-		t += time.Duration(rng.ExpFloat64() * p.Gap * float64(s.lease))
-		step := Step{
-			At: t, A: rng.IntN(len(s.nodes)), B: rng.IntN(len(s.nodes)), C: rng.IntN(maxClients - 1),
-			X: rng.IntN(probe),
-		}
-		for w := rng.IntN(total); ; step.Kind++ {
-			w -= p.Weights[step.Kind]
-			if w < 0 {
-				break
-			}
-		}
-		if step.A == step.B {
-			step.B = (step.A + 1) % len(s.nodes)
-		}
-		if p.Names > 0 {
-			step.X %= p.Names
-		}
-		if p.DomainTTLs != nil && step.X > 0 {
-			step.X = delegated
-		}
-		step.For = time.Duration((0.05 + rng.ExpFloat64()*p.FaultTime) * float64(s.lease))
-		ttl := pick(rng, p.TTLs) * float64(s.lease)
-		step.TTL = max(time.Duration(ttl).Truncate(time.Millisecond), time.Second)
-		step.Waiting = rng.IntN(2) == 0
-		steps[i] = step
+		at += s.inLeases(rng.ExpFloat64() * s.profile.Gap)
+		steps[i] = s.randomStep(rng, at)
 	}
 	return steps
+}
+
+// randomStep fills in every field of a step, whether or not its kind uses it.
+func (s *Sim) randomStep(rng *rand.Rand, at Time) Step {
+	const minFaultLeases = 0.05
+	profile := &s.profile
+
+	step := Step{
+		At:     at,
+		Node:   rng.IntN(len(s.nodes)),
+		Peer:   rng.IntN(len(s.nodes)),
+		Client: rng.IntN(probeClient), // any client but that one, which is the last
+		Name:   rng.IntN(numOrdinaryNames),
+		Kind:   profile.randomKind(rng),
+	}
+
+	if step.Node == step.Peer {
+		step.Peer = (step.Node + 1) % len(s.nodes)
+	}
+	if profile.Names > 0 {
+		step.Name %= profile.Names
+	}
+	if profile.usesDelegation() && step.Name > 0 { // one ordinary name stays in use
+		step.Name = delegated
+	}
+
+	step.For = s.inLeases(minFaultLeases + rng.ExpFloat64()*profile.FaultTime)
+
+	ttl := s.inLeases(pick(rng, profile.TTLs))
+	step.TTL = max(ttl.Truncate(time.Millisecond), time.Second)
+	step.Waiting = rng.IntN(2) == 0
+	return step
 }

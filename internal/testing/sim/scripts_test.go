@@ -436,7 +436,7 @@ func handoverReclaims(s *Sim) {
 		do("n0 hands over", func() { s.handOver(0) }),
 		when("n0 has written the root register", func() bool { return n0.root.Mode == authority.Fallback }),
 		do("n0 is paused and a is cut off", func() {
-			n0.pausedUntil = [classes]Time{forever, forever, forever, forever}
+			n0.pausedUntil = [numParts]Time{forever, forever, forever, forever}
 			s.connectOnly(a)
 		}),
 		when("the grace period has ended", func() bool { return s.root.GraceDone }),
@@ -476,9 +476,16 @@ func (s *Sim) reclaims(client, name, node int) []stage {
 func (s *Sim) delayedReclaim(client, name int, epoch uint32) *request {
 	at := s.clients[client].attempts[name]
 	return &request{
-		kind: reclaim, a: at, name: name, session: at.c.session, attempt: at.id, token: at.holder.Token(), ttl: at.ttl,
-		epoch: epoch, sent: at.c.clock(),
-		proof: at.proof,
+		kind:    reclaim,
+		sender:  at,
+		name:    name,
+		session: at.client.session,
+		attempt: at.id,
+		token:   at.holder.Token(),
+		ttl:     at.ttl,
+		epoch:   epoch,
+		sent:    at.client.clock(),
+		proof:   at.proof,
 	}
 }
 
@@ -603,7 +610,7 @@ func keptShardCloses(s *Sim) {
 		when("the grace period has ended", func() bool { return s.root.GraceDone }),
 		when("n2 has seen the grace period end", func() bool { return n2.fallback.cfg.GraceDone }),
 		do("n0 restarts; seals hang; n2 cannot read the root register", func() {
-			s.arbiter.rootHiddenFrom = 2
+			s.arbiter.rootHiddenFrom = s.nodes[2]
 			for k := range s.params.Shards.Count {
 				s.delayWrites(0, 1+int(k), seals)
 				s.delayWrites(1, 1+int(k), seals)
@@ -708,7 +715,7 @@ func reclaimValid(s *Sim) {
 // A retried epoch bump applies after new grants (S17).
 func bumpGreater(s *Sim) {
 	n0 := s.nodes[0]
-	s.p.Bump = 2
+	s.profile.Bump = 2
 	s.script(stages(
 		s.settled(0),
 		s.gets(a, x, 0, s.lease),
@@ -972,7 +979,7 @@ func pendingGroupCleared(s *Sim) {
 		}),
 		forget,
 		when("the others have another group", func() bool {
-			return s.root.Mode == authority.Raft && s.root.Group != n0.server.g.id && len(s.root.Candidates) == 2
+			return s.root.Mode == authority.Raft && s.root.Group != n0.server.group.id && len(s.root.Candidates) == 2
 		}),
 		forget,
 		when("one of them has taken over", s.mode(authority.Fallback)),

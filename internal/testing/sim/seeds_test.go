@@ -164,7 +164,7 @@ func TestNodeRejoinsAfterManyWipes(t *testing.T) {
 	lease := 2 * time.Second
 	var steps []Step
 	for i := range 100 {
-		steps = append(steps, Step{At: 3*lease + time.Duration(i)*lease, Kind: Wipe, A: 2, For: lease / 10})
+		steps = append(steps, Step{At: 3*lease + time.Duration(i)*lease, Kind: Wipe, Node: 2, For: lease / 10})
 	}
 	cfg := Config{Profile: quiet(lease, 3), Steps: steps, Tracing: true}
 	if r := Run(cfg); r.Violation != nil {

@@ -6,63 +6,102 @@ import (
 	"strings"
 )
 
+// A random schedule has up to a few hundred steps, but usually only a few of them cause a violation.
+// This file finds those and presents them. It relies on runs being deterministic: the same Config
+// always has the same outcome.
+
 // Shrink removes steps from a failing schedule while it still violates the same invariant. It tries
-// at most runs schedules and returns the shortest one's result.
-func Shrink(cfg Config, runs int) Result {
+// about maxRuns schedules, and returns the result of the shortest one that fails. If cfg does not
+// fail, it returns that run's result.
+func Shrink(cfg Config, maxRuns int) Result {
 	cfg.Tracing = false
-	best := Run(cfg)
-	if best.Violation == nil {
-		return best
+	first := Run(cfg)
+	if first.Violation == nil {
+		return first
 	}
 
-	try := func(steps []Step) bool {
-		runs--
-		cfg.Steps = steps
-		r := Run(cfg)
-		if r.Violation == nil || r.Violation.Invariant != best.Violation.Invariant {
-			return false
-		}
-		best = r
-		return true
-	}
-	if v := best.Violation; v.Invariant != "live" {
-		try(slices.DeleteFunc(slices.Clone(best.Steps), func(s Step) bool { return s.At > v.At }))
+	sh := shrinker{cfg: cfg, best: first, runsLeft: maxRuns}
+
+	// Steps after a violation cannot have caused it. Liveness is checked only after the last step.
+	if violation := first.Violation; violation.Invariant != "live" {
+		isLater := func(step Step) bool { return step.At > violation.At }
+		sh.try(slices.DeleteFunc(slices.Clone(first.Steps), isLater))
 	}
 
-	for size := len(best.Steps) / 2; size > 0 && runs > 0; {
-		dropped := false
-		for from := 0; from < len(best.Steps) && runs > 0; {
-			to := min(from+size, len(best.Steps))
-			// The slice must not be nil, which would select the seed's full schedule.
-			if try(append(append([]Step{}, best.Steps[:from]...), best.Steps[to:]...)) {
-				dropped = true
-			} else {
-				from = to
-			}
-		}
-		if size > 1 || !dropped {
+	// Remove ever smaller chunks, as in delta debugging. Removing one step can make another
+	// unnecessary, so the pass over single steps repeats until it removes nothing.
+	size := len(sh.best.Steps) / 2
+	for size > 0 && sh.runsLeft > 0 {
+		removed := sh.removeChunks(size)
+		if size > 1 || !removed {
 			size /= 2
 		}
 	}
-	return best
+	return sh.best
 }
 
-// Report formats a violation with its schedule and the end of its trace.
-func Report(cfg Config, r Result) string {
-	cfg.Steps = r.Steps
-	cfg.Tracing = true
-	traced := Run(cfg)
-	var b strings.Builder
-	fmt.Fprintf(&b, "seed %d of profile %s: %v\nSchedule:\n", cfg.Seed, cfg.Profile.Name, r.Violation)
-	for _, s := range r.Steps {
-		fmt.Fprintln(&b, s)
+// shrinker is the state of one call of Shrink.
+type shrinker struct {
+	cfg      Config
+	best     Result // the shortest failing run so far
+	runsLeft int
+}
+
+// removeChunks tries the best schedule without each chunk of size steps in turn. It reports whether
+// any could be removed.
+func (sh *shrinker) removeChunks(size int) bool {
+	removed := false
+	from := 0
+	for from < len(sh.best.Steps) && sh.runsLeft > 0 {
+		steps := sh.best.Steps
+		to := min(from+size, len(steps))
+
+		// The slice must not be nil, which would select the seed's full schedule.
+		rest := append([]Step{}, steps[:from]...)
+		rest = append(rest, steps[to:]...)
+
+		if sh.try(rest) {
+			removed = true // the next chunk has moved up to from
+		} else {
+			from = to
+		}
+	}
+	return removed
+}
+
+// try runs a schedule. If that violates the same invariant, try keeps the result and returns true.
+func (sh *shrinker) try(steps []Step) bool {
+	sh.runsLeft--
+	sh.cfg.Steps = steps
+
+	result := Run(sh.cfg)
+	if result.Violation == nil || result.Violation.Invariant != sh.best.Violation.Invariant {
+		return false
 	}
 
-	const maxLines = 100
-	lines := traced.Trace[max(len(traced.Trace)-maxLines, 0):]
-	fmt.Fprintf(&b, "Trace (last %d of %d lines):\n", len(lines), len(traced.Trace))
-	for _, l := range lines {
-		fmt.Fprintln(&b, l)
+	sh.best = result
+	return true
+}
+
+// Report formats a failed run of cfg: its violation, its schedule and the end of its trace. It runs
+// the schedule again to get the trace.
+func Report(cfg Config, result Result) string {
+	const maxTraceLines = 100
+
+	cfg.Steps = result.Steps
+	cfg.Tracing = true
+	trace := Run(cfg).Trace
+
+	var b strings.Builder
+	fmt.Fprintf(&b, "seed %d of profile %s: %v\nSchedule:\n", cfg.Seed, cfg.Profile.Name, result.Violation)
+	for _, step := range result.Steps {
+		fmt.Fprintln(&b, step)
+	}
+
+	tail := trace[max(len(trace)-maxTraceLines, 0):]
+	fmt.Fprintf(&b, "Trace (last %d of %d lines):\n", len(tail), len(trace))
+	for _, line := range tail {
+		fmt.Fprintln(&b, line)
 	}
 	return b.String()
 }

@@ -1,14 +1,20 @@
-// Package sim is a deterministic simulator for docs/design/protocol.md. It runs the production
-// state machines (authority.Machine, fallback.Shard, fallback.Rewrite, survey.Tally, table.Table,
-// delegation.Machine and holder.Holder) and simulates Raft, the lessor, the network, the arbiter and
-// the clocks. Nodes and clients crash, pause and lose data. Messages are dropped, delayed and
-// duplicated. A run uses one goroutine and depends only on its Config.
+// Package sim is a deterministic simulator for the lease protocol of docs/design/protocol.md.
+//
+// It runs the production state machines (authority.Machine, fallback.Shard, fallback.Rewrite,
+// survey.Tally, table.Table, delegation.Machine and holder.Holder) and simulates Raft, the lessor,
+// the network, the arbiter and the clocks. Nodes and clients crash, pause and lose data. Messages
+// are dropped, delayed and duplicated. A run uses one goroutine and depends only on its Config.
+//
+// Start at Run. The promises that a run checks are in invariants.go. Labels such as W4 name rules
+// of the specification, and labels such as S39 and V1 name counterexamples in its rationale.
+//
+// Tests pin seeds that are known to cause a violation. A change to the order of random draws or of
+// scheduled events changes what every seed does.
 package sim
 
 import (
 	"fmt"
 	"math/rand/v2"
-	"slices"
 	"time"
 
 	"github.com/coordd/coordd/arbiter"
@@ -17,90 +23,82 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// Indexes in leaseNames. The names before probe are ordinary.
-const (
-	probe     = iota + 3 // reserved for the liveness probe
-	domain               // held by nodes
-	delegated            // a name in the domain
-	names
-)
-
-var (
-	leaseNames = [names]string{"x", "y", "z", "probe", "@d", "@d/x"}
-	nodeNames  = [...]string{"n0", "n1", "n2", "n3"}
-)
-
-func nameIndex(name string) int {
-	for i, n := range leaseNames {
-		if n == name {
-			return i
-		}
-	}
-	panic("sim: no such lease: " + name)
-}
-
 // Config describes a run.
 type Config struct {
 	Seed    uint64
 	Profile *Profile
-	Rules   rules.Set
-	Steps   []Step     // nil generates a schedule from Seed
+	Rules   rules.Set  // tests disable a protocol rule to show that a run then fails
+	Steps   []Step     // the schedule; nil generates one from Seed
 	Script  func(*Sim) // optional; called at the start to schedule more events
 	Length  Time       // minimum duration of the fault phase
-	Tracing bool
-	Only    string // if set, check only this invariant
+	Tracing bool       // fill in Result.Trace
+	Only    string     // if set, check only this invariant; see Violation.Invariant
 }
-
-// Sim is one run.
-type Sim struct {
-	rules rules.Set
-	p     Profile
-	now   Time
-	queue queue
-
-	lease, heartbeat, rebootstrapAfter, leaderLease time.Duration
-	params                                          authority.Params
-
-	nodes   []*node
-	clients []*client
-	groups  []*group
-	arbiter store
-	root    authority.Root // current value of the root register
-	listed  uint32         // bit set of the nodes that have been candidates; stands in for root.Members
-
-	cut          [len(nodeNames)][len(nodeNames)]Time // when each directed link recovers
-	clientCut    [maxClients][len(nodeNames)]Time
-	responsesCut [len(nodeNames)][maxClients]Time
-	fences       [names]fence
-	issued       []*attempt // attempts that have held a lease
-
-	delayedWrites int                                   // writes held back by a script
-	delayPromise  func(from *node, deliver func()) bool // optional script hook
-	delayLogRead  func(at *node, finish func()) bool    // optional script hook
-	delayResult   func(deliver func()) bool             // optional script hook
-	counts        Counts
-	violation     *Violation
-	healed        bool
-	live          bool // the cluster recovered after the faults ended
-	tracing       bool
-	asserted      string // see Config.Only
-	lines         []string
-}
-
-const maxClients = 4 // the last is the liveness probe
 
 // Result is the outcome of a run.
 type Result struct {
 	Violation *Violation // nil if the run passed
 	Counts    Counts
-	Steps     []Step
+	Steps     []Step // the schedule, whether it was given or generated
 	Trace     []string
+}
+
+// Sim is one run: a cluster, its clients and its arbiter, which is the external store whose root
+// register says who may grant leases.
+//
+// Nothing in a run blocks or reads a real clock. Every message, timer and fault is an event in one
+// queue, and time jumps from one event to the next. Events run one at a time, so there are no locks.
+type Sim struct {
+	rules   rules.Set
+	profile Profile // a copy, which the run modifies
+	now     Time
+	queue   queue
+
+	// lease is the authority lease, L: how long one write to the root register lets a Raft leader
+	// serve. Most durations in a run are multiples of it.
+	lease            time.Duration
+	heartbeat        time.Duration // mean interval of Raft's heartbeats
+	leaderLease      time.Duration // how long a Raft leader stays without hearing from a majority
+	rebootstrapAfter time.Duration // how long a group may lack a leader before a new one replaces it
+	params           authority.Params
+
+	nodes   []*node
+	clients []*client
+	groups  []*group // every Raft group that has existed
+	arbiter store
+	root    authority.Root // latest value that a node wrote to the root register; the nodes' copies may lag
+	listed  nodeSet        // the nodes that have ever been takeover candidates; stands in for root.Members
+
+	// Each directed link is down until the given time. The first index is the sender.
+	cut          [maxNodes][maxNodes]Time
+	clientCut    [maxClients][maxNodes]Time
+	responsesCut [maxNodes][maxClients]Time
+
+	// Optional hooks for scripts. A hook that returns true takes over the function that it is given,
+	// and the script calls that function later.
+	delayPromise  func(from *node, deliver func()) bool
+	delayLogRead  func(at *node, finish func()) bool
+	delayResult   func(deliver func()) bool
+	delayedWrites int // how many writes delayWrites has held back
+
+	// What the invariant checks remember.
+	histories [numNames]nameHistory
+	issued    []*attempt // every attempt that has held a lease
+	only      string     // see Config.Only
+	violation *Violation // the first one, or nil
+
+	healed    bool // the faults have ended
+	recovered bool // the cluster has worked again since then
+	counts    Counts
+	tracing   bool
+	lines     []string // the trace
 }
 
 // Run executes a schedule, ends all faults and checks that the cluster recovers. It stops at the
 // first violation.
 func Run(cfg Config) Result {
 	s := newSim(cfg)
+
 	steps := cfg.Steps
 	if steps == nil {
 		steps = s.generate(cfg.Seed)
@@ -117,201 +115,117 @@ func Run(cfg Config) Result {
 
 	s.play(end + s.lease)
 	if s.violation == nil {
-		s.heal()
-		limit := s.recoveryLimit()
-		if f := s.root.Failback; f != (authority.FailbackState{}) { // the current attempt may fail too
-			limit += authority.FailbackBackoff(f.Failures + 1)
-		}
-		s.play(s.now + limit)
-		if !s.live {
-			s.violate("live", "cluster did not recover within %v after the faults ended", limit)
-		}
+		s.checkRecovery()
 	}
+
 	return Result{Violation: s.violation, Counts: s.counts, Steps: steps, Trace: s.lines}
 }
 
 // play runs events until end, a violation or recovery.
 func (s *Sim) play(end Time) {
-	for s.violation == nil && !s.live && s.step(end) {
+	for s.violation == nil && !s.recovered {
+		if !s.runNext(end) {
+			break
+		}
 	}
+
 	s.now = max(s.now, end)
 }
 
-// newSim creates the clients and nodes and schedules the nodes' starts.
+// Each source of randomness has its own stream of the seed. Removing a step from a schedule thus
+// leaves the setup alone, and one process's draws do not shift another's.
+const (
+	setupStream       = 1
+	scheduleStream    = 2
+	firstNodeStream   = 100
+	firstClientStream = 200
+)
+
+func newRand(seed uint64, stream int) *rand.Rand {
+	return rand.New(rand.NewPCG(seed, uint64(stream)))
+}
+
+// newSim chooses the run's settings, creates its processes and schedules the nodes' starts.
 func newSim(cfg Config) *Sim {
-	rng := rand.New(rand.NewPCG(cfg.Seed, 1))
-	s := &Sim{rules: cfg.Rules, p: *cfg.Profile, tracing: cfg.Tracing, asserted: cfg.Only}
-	p := &s.p
-	if p.Randomize {
-		p.randomize(rng)
+	rng := newRand(cfg.Seed, setupStream)
+	s := &Sim{rules: cfg.Rules, profile: *cfg.Profile, tracing: cfg.Tracing, only: cfg.Only}
+	if s.profile.Randomize {
+		s.profile.randomize(rng)
 	}
 
-	s.lease = pick(rng, p.Leases)
+	s.lease = pick(rng, s.profile.Leases)
 	s.heartbeat = s.lease / 10
 	s.rebootstrapAfter = 2 * s.lease
-	s.leaderLease = 4 * s.heartbeat
+	s.profile.LateBy = s.inLeases(s.profile.Lateness)
+
+	// Safety must not depend on a leader noticing that it has lost its quorum. In a third of the
+	// runs, it does not notice.
+	s.leaderLease = s.contactTimeout()
 	if rng.IntN(3) == 0 {
-		s.leaderLease = time.Hour // leaders do not notice the loss of their quorum
+		s.leaderLease = forever
 	}
 
-	p.LateBy = time.Duration(p.Lateness * float64(s.lease))
 	s.params = authority.Params{
-		LeaseMs: s.lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
-		Shards:     leases.Shards{Count: 2, Bytes: leases.MinShardBytes},
-		MinGraceMs: (s.lease * 3 / 2).Milliseconds(),
+		LeaseMs:       s.lease.Milliseconds(),
+		MaxClockDrift: leases.MaxClockDrift,
+		Hash:          leases.ShardHash,
+		Shards:        leases.Shards{Count: 2, Bytes: leases.MinShardBytes},
+		MinGraceMs:    (s.lease * 3 / 2).Milliseconds(),
 	}
 
-	s.arbiter = store{s: s, regs: make([]arbiter.Register, s.heartbeatKey(len(nodeNames)))}
+	s.initArbiter()
+	s.addNodes(cfg.Seed, rng)
+	s.addClients(cfg.Seed, rng)
+	return s
+}
+
+// initArbiter does what "coordd arbiter init" does: it creates empty shards and a root register that
+// no node has claimed yet.
+func (s *Sim) initArbiter() {
+	regs := make([]arbiter.Register, s.heartbeatKey(maxNodes))
 	for key := range 1 + s.params.Shards.Count {
-		s.arbiter.regs[key] = arbiter.Register{Version: 1, Nonce: arbiter.Nonce{1}}
+		regs[key] = arbiter.Register{Version: unclaimedVersion, Nonce: arbiter.Nonce{1}}
 	}
+	regs[rootKey].Data = authority.Root{Cluster: leases.ID{1}, Params: s.params}.Encode()
 
-	s.arbiter.regs[rootKey].Data = authority.Root{Cluster: leases.ID{1}, Params: s.params}.Encode()
-	within := pick(rng, []time.Duration{10 * time.Millisecond, s.lease / 4})
-	for i := range pick(rng, p.Nodes) {
-		n := &node{
-			s: s, id: i, name: nodeNames[i], rng: rand.New(rand.NewPCG(cfg.Seed, uint64(100+i))),
-			skew: newSkewedClock(rng),
-		}
+	s.arbiter = store{sim: s, regs: regs}
+}
+
+func (s *Sim) addNodes(seed uint64, rng *rand.Rand) {
+	// Nodes that start almost together race to bootstrap the cluster.
+	startSpread := pick(rng, []time.Duration{10 * time.Millisecond, s.lease / 4})
+
+	for i := range pick(rng, s.profile.Nodes) {
+		n := &node{sim: s, id: i, name: nodeNames[i], rng: newRand(seed, firstNodeStream+i), skew: newSkewedClock(rng)}
 		s.nodes = append(s.nodes, n)
-		if at := time.Duration(rng.Int64N(int64(within))); i < len(nodeNames)-1 || !p.Spare {
-			s.after(at, nil, driver, n.start)
+
+		delay := randomDuration(rng, startSpread)
+		isSpare := s.profile.Spare && i == maxNodes-1
+		if !isSpare {
+			s.after(delay, nil, driver, n.start)
 		}
 	}
+}
 
+func (s *Sim) addClients(seed uint64, rng *rand.Rand) {
 	for i := range maxClients {
 		c := &client{
-			s: s, id: i, name: fmt.Sprintf("c%d", i), rng: rand.New(rand.NewPCG(cfg.Seed, uint64(200+i))),
+			sim:  s,
+			id:   i,
+			name: fmt.Sprintf("c%d", i),
+			rng:  newRand(seed, firstClientStream+i),
 			skew: newSkewedClock(rng),
 		}
 		c.session = nonce(c.rng)
 		s.clients = append(s.clients, c)
 	}
-	return s
 }
 
-func pick[T any](rng *rand.Rand, choices []T) T { return choices[rng.IntN(len(choices))] }
+// inLeases returns the duration of count authority leases.
+func (s *Sim) inLeases(count float64) time.Duration { return time.Duration(count * float64(s.lease)) }
 
+// contactTimeout returns how long a Raft server relies on its last contact with another.
+func (s *Sim) contactTimeout() time.Duration { return 4 * s.heartbeat }
+
+// shardOf returns the index of the shard that stores a lease in fallback mode.
 func (s *Sim) shardOf(name string) int { return int(s.params.Shards.Of(name)) }
-
-// names returns the node names in a bit set.
-func (s *Sim) names(nodes uint32) []string { return nodeSets[nodes] }
-
-// nodeSets caches the result of names for each bit set. The slices must not be modified.
-var nodeSets = func() (sets [1 << len(nodeNames)][]string) {
-	for set := range sets {
-		for i, name := range nodeNames {
-			if set&(1<<i) != 0 {
-				sets[set] = append(sets[set], name)
-			}
-		}
-		sets[set] = sets[set][:len(sets[set]):len(sets[set])]
-	}
-	return sets
-}()
-
-// group returns the Raft group with the given ID, creating it if necessary.
-func (s *Sim) group(id leases.ID) *group {
-	for _, g := range s.groups {
-		if g.id == id {
-			return g
-		}
-	}
-	g := &group{s: s, id: id}
-	s.groups = append(s.groups, g)
-	return g
-}
-
-// heal ends all faults and starts the liveness probe.
-func (s *Sim) heal() {
-	s.healed = true
-	if s.tracing {
-		s.trace("all faults end")
-	}
-
-	s.cut, s.clientCut, s.responsesCut = [len(nodeNames)][len(nodeNames)]Time{}, [maxClients][len(nodeNames)]Time{},
-		[len(nodeNames)][maxClients]Time{}
-	s.leaderLease = 4 * s.heartbeat
-	s.arbiter.delayWrite = nil
-	s.arbiter.delayRead = nil
-	s.arbiter.rootHiddenFrom = 0
-	s.delayPromise = nil
-	s.delayLogRead = nil
-	s.delayResult = nil
-	p := &s.p
-	p.Lose = 0
-	p.LoseResponse = 0
-	p.Late = 0
-	p.Duplicate = 0
-	p.Misroute = 0
-	p.LateMessage = 0
-	p.SlowBatch = 0
-	for _, c := range s.clients {
-		c.pinned = false
-		s.resume(&c.process)
-	}
-
-	for _, n := range s.nodes {
-		s.resume(&n.process)
-		n.arbiterCut = 0
-		n.responsesCut = 0
-		n.throttled = 0
-		n.readOnly = 0
-		n.writesLost = 0
-		n.slow = 0
-		if !n.up {
-			n.start()
-		}
-		n.scheduleDrive()
-	}
-
-	s.probe()
-}
-
-// probe repeats until the cluster is healthy and a Raft leader has granted a lease. If the profile
-// uses delegation, some client must also hold the delegated name.
-func (s *Sim) probe() {
-	for _, n := range s.nodes {
-		n.machine.Unpin() // a handover may have just finished
-	}
-
-	c := s.clients[maxClients-1]
-	a := c.attempts[probe]
-	delegating := s.p.DomainTTLs != nil
-	if sub := c.attempts[delegated]; delegating && (sub == nil || sub.holder.Err() != nil) {
-		c.begin(delegated, time.Second, true)
-	}
-
-	switch {
-	case a != nil && !a.ended && a.valid():
-		if s.root.Mode == authority.Raft && a.holder.Token().Epoch() >= s.root.RaftEpoch && s.healthy() &&
-			(!delegating || slices.ContainsFunc(s.fences[delegated].holders, (*attempt).valid)) {
-			s.live = true
-			return
-		}
-		a.relinquish(release)
-	case a == nil || a.ended || a.holder.Err() != nil:
-		c.begin(probe, s.lease, false)
-	}
-
-	s.after(s.lease/4, nil, driver, s.probe)
-}
-
-// healthy reports whether all nodes vote in the current group and exactly one has a window.
-func (s *Sim) healthy() bool {
-	windows := 0
-	for _, n := range s.nodes {
-		if left, _ := n.window(); left > 0 {
-			windows++
-		}
-		if v := n.server; v == nil || v.g.id != s.root.Group || !v.voter() {
-			return false
-		}
-	}
-	return windows == 1
-}
-
-// recoveryLimit allows twice the time for a takeover, grace period, rebootstrap and import.
-func (s *Sim) recoveryLimit() time.Duration {
-	return 2*(4*s.lease+s.rebootstrapAfter+leases.AddDrift(s.root.Ceiling())) + s.p.LateBy
-}

@@ -3,7 +3,6 @@ package sim
 import (
 	"bytes"
 	"errors"
-	"slices"
 
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
@@ -11,165 +10,157 @@ import (
 	"github.com/coordd/coordd/internal/protocol/table"
 )
 
+// A node that takes over from a Raft leader does not know which leases are held, so it grants none
+// during a grace period. A survey ends that period early. The node asks the voters for the leases in
+// their Raft logs, until it has heard from so many that one of them must have every committed entry.
+// It then installs the leases of the most recent log in the arbiter (section 5a).
+//
+// Package survey makes the decisions. This file carries its messages, and gives it logs to read.
+
 // survey asks every node for its log until enough voters have responded, and installs the result.
-func (n *node) survey(a authority.Survey) {
-	s := n.s
-	tally := survey.NewTally(s.rules, a.Voters)
-	receive := func(server string, r survey.Response) {
+func (n *node) survey(action authority.Survey) {
+	s := n.sim
+	tally := survey.NewTally(s.rules, action.Voters)
+
+	receive := func(serverID string, resp survey.Response) {
 		if tally.Done() {
 			return
 		}
+
 		if s.tracing {
-			s.trace("%s surveys %s: %d leases at %+v", n.name, server, len(r.Leases), r.Last)
+			s.trace("%s surveys %s: %d leases at %+v", n.name, serverID, len(resp.Leases), resp.Last)
 		}
-		tally.Add(server, r)
-		if tally.Done() {
-			s.counts.Surveys++
-			s.counts.Surveyed += len(tally.Latest().Leases)
-			n.installAll(a, a.Epoch, a.RaftEpoch, tally.Latest().Leases)
+		tally.Add(serverID, resp)
+		if !tally.Done() {
+			return
 		}
+
+		found := tally.Latest().Leases
+		s.counts.Surveys++
+		s.counts.Surveyed += len(found)
+		n.installAll(action, action.Epoch, action.RaftEpoch, found)
 	}
 
-	var ask func()
-	ask = func() {
-		for _, m := range s.nodes {
-			n.requestLog(m, receive)
+	var askAll func()
+	askAll = func() {
+		for _, peer := range s.nodes {
+			n.requestLog(peer, receive)
 		}
+
 		n.after(s.lease/3, func() {
-			if !tally.Done() && n.root.Epoch == a.Epoch && !n.root.GraceDone {
-				ask()
+			inGracePeriod := n.root.Epoch == action.Epoch && !n.root.GraceDone
+			if inGracePeriod && !tally.Done() {
+				askAll()
 			}
 		})
 	}
 
-	ask()
+	askAll()
 }
 
-// requestLog sends a survey request to m, which may be n itself.
-func (n *node) requestLog(m *node, receive func(string, survey.Response)) {
-	s := n.s
+// requestLog sends a survey request to peer, which may be n itself. If anything fails, there is no
+// response.
+func (n *node) requestLog(peer *node, receive func(serverID string, resp survey.Response)) {
+	s := n.sim
 	generation := n.generation
-	s.after(n.latency(), &m.process, driver, func() {
-		v := m.server
-		if !m.up || v == nil || !s.linked(n, m) || m.chance(s.p.LoseSurvey) {
+
+	peer.after(n.latency(), func() {
+		srv := peer.server
+		if !peer.up || srv == nil || !s.linked(n, peer) {
 			return
 		}
-		log := &changingLog{v: v, before: v.log, snapshot: m.rng.IntN(v.commit + 1)}
+		if peer.chance(s.profile.LoseSurvey) {
+			return
+		}
+
+		// The read starts now and finishes later, while Raft keeps running.
+		log := &changingLog{server: srv, atStart: srv.log, snapshotIndex: peer.rng.IntN(srv.commit + 1)}
 		finish := func() {
-			r, err := survey.Read(s.rules, log)
-			if err == nil && m.server == v && s.linked(m, n) && n.generation == generation {
-				n.after(m.latency(), func() { receive(v.serverID, r) })
+			resp, err := survey.Read(s.rules, log)
+			if err != nil {
+				return
+			}
+
+			sameParties := peer.server == srv && n.generation == generation
+			if sameParties && s.linked(peer, n) {
+				n.after(peer.latency(), func() { receive(srv.serverID, resp) })
 			}
 		}
-		if s.delayLogRead == nil || !s.delayLogRead(m, finish) {
-			m.after(m.proposalDelay(), finish)
+
+		if s.delayLogRead != nil && s.delayLogRead(peer, finish) {
+			return
 		}
+		peer.after(peer.workDelay(), finish)
 	})
 }
 
-// changingLog is a survey.Log that changes during the read. Its last entry comes from the server's
-// current log, and the rest from an earlier one.
+// changingLog is a survey.Log that may change while it is read, as when a new leader overwrites its
+// tail. Its last entry comes from the server's current log, and the rest from the log as it was when
+// the read started. A reader that does not notice would describe a log that never existed (A5).
 type changingLog struct {
-	v         *server
-	before    []entry
-	snapshot  int // a committed index; no entry up to it can be read
-	deletions uint64
+	server  *server
+	atStart []entry
+
+	// The simulated Raft takes no snapshots, so each read pretends that there is one at this committed
+	// index. The entries up to it are available only through Base.
+	snapshotIndex int
+
+	deletions uint64 // incremented when Entry returns an entry that has replaced another
 }
 
+// Deletions returns a counter by which the reader notices that the log has changed.
 func (l *changingLog) Deletions() uint64 { return l.deletions }
 
-func (l *changingLog) LastIndex() (uint64, error) { return uint64(len(l.before)), nil }
+// LastIndex returns the length of the log when the read started.
+func (l *changingLog) LastIndex() (uint64, error) { return uint64(len(l.atStart)), nil }
 
-func (l *changingLog) Base() (t *table.Table, last survey.Position, err error) {
-	set := l.v.s.rules
-	t = table.New(set)
-	for _, e := range l.before[:l.snapshot] {
+// Base returns the lease table of the snapshot, and the position of its last entry.
+func (l *changingLog) Base() (*table.Table, survey.Position, error) {
+	set := l.server.sim.rules
+
+	base := table.New(set)
+	var last survey.Position
+	for _, e := range l.atStart[:l.snapshotIndex] {
 		for _, op := range e.ops(set) {
-			t.Apply(op)
+			base.Apply(op)
 		}
 		last = survey.Position{Term: e.term, Index: last.Index + 1}
 	}
-	if l.v.n.chance(0.1) { // encoding is too slow to do every time
-		var encoded bytes.Buffer
-		_, _ = t.Snapshot().WriteTo(&encoded)
-		t, err = table.Read(set, &encoded)
+
+	// A real snapshot has been encoded and decoded. That is too slow to do every time.
+	if !l.server.node.chance(0.1) {
+		return base, last, nil
 	}
-	return t, last, err
+
+	var encoded bytes.Buffer
+	_, _ = base.Snapshot().WriteTo(&encoded) // a Buffer does not fail
+	decoded, err := table.Read(set, &encoded)
+	return decoded, last, err
 }
 
+// Entry returns the term and the ops of the entry at index, which starts at 1.
 func (l *changingLog) Entry(index uint64) (uint64, []table.Op, error) {
 	i := int(index)
-	log := l.before
-	if i == len(log) {
-		log = l.v.log
+
+	log := l.atStart
+	if i == len(l.atStart) {
+		log = l.server.log
 	}
-	if i <= l.snapshot || i > len(log) {
+	if i <= l.snapshotIndex || i > len(log) {
 		return 0, nil, errors.New("no such entry")
 	}
 
 	e := log[i-1]
-	if e.term != l.before[i-1].term {
+	if e.term != l.atStart[i-1].term {
 		l.deletions++
 	}
-	return e.term, e.ops(l.v.s.rules), nil
+	return e.term, e.ops(l.server.sim.rules), nil
 }
 
-// ops returns what applying the entry executes.
-func (e entry) ops(set rules.Set) []table.Op {
-	if e.op == nil || set.On(rules.DecidedTerm) && e.decided != e.term {
+// ops returns the ops that applying the entry executes: one or none.
+func (e *entry) ops(set rules.Set) []table.Op {
+	if e.op == nil || e.skipped(set) {
 		return nil
 	}
 	return []table.Op{*e.op}
-}
-
-// voters returns the latest voters, which are stable once they have committed a later entry (A4).
-func (v *server) voters() authority.Voters {
-	c := v.last().config
-	if c.voterIDs == nil && len(c.voters) > 0 {
-		for _, w := range c.voters {
-			c.voterIDs = append(c.voterIDs, w.serverID)
-		}
-		slices.Sort(c.voterIDs)
-	}
-	return authority.Voters{IDs: c.voterIDs, Stable: v.isLeader && v.commit > 0 && v.entryAt(v.commit-1).config == c}
-}
-
-// mayAcknowledge reports whether any survey would find the committed ops (A1, A4).
-func (le *lessor) mayAcknowledge() bool {
-	return le.n.machine.MayAcknowledge(le.n.clock(), le.term, le.opened, le.v.voters())
-}
-
-// afterCheck wraps done so that a result waits until it may be acknowledged. If the lessor stops
-// first, the outcome is unknown.
-func (le *lessor) afterCheck(done func(table.Result, error)) func(table.Result, error) {
-	return func(res table.Result, err error) {
-		if err != nil {
-			done(res, err)
-			return
-		}
-		check := func() {
-			le.unacknowledged = append(le.unacknowledged, func(err error) { done(res, err) })
-			le.acknowledge()
-		}
-		if delay := le.n.s.delayResult; delay == nil || !delay(check) {
-			check()
-		}
-	}
-}
-
-// acknowledge delivers the waiting results if it can.
-func (le *lessor) acknowledge() {
-	for len(le.unacknowledged) > 0 {
-		var err error
-		if !le.mayAcknowledge() {
-			if !le.stopped {
-				return
-			}
-			le.n.s.counts.Unacknowledged++
-			err = errDeposed
-		}
-		deliver := le.unacknowledged[0]
-		le.unacknowledged = le.unacknowledged[1:]
-		deliver(err)
-	}
 }

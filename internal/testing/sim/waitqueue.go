@@ -2,171 +2,211 @@ package sim
 
 import (
 	"slices"
-	"time"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/leases"
 )
 
-// waitQueue holds the pending acquires for one name in FIFO order. At most one is proposed.
+// This file holds the queue in which acquires wait for a name, and the way in which the Raft leader's
+// lessor grants them. Fallback mode uses the same queue; see fallback.go.
+//
+// A client that gets no response sends its acquire again, with the same random attempt ID. The retry
+// may find its attempt waiting, proposed, granted or withdrawn, and is not treated as a new request.
+
+// waitQueue holds one node's pending acquires for one name, in FIFO order. Only one at a time is
+// proposed as an op, so that none overtakes another.
 type waitQueue struct {
-	proposed *pendingAcquire
+	proposed *pendingAcquire // the one whose op is in flight, or nil
 	waiting  []*pendingAcquire
 }
 
 type pendingAcquire struct {
-	request *request
-	waited  bool
+	request *request // the attempt's latest request, which gets the response
+	waited  bool     // it could not be granted at once, so its client must confirm the grant by renewing
 }
 
-// drop removes a withdrawn attempt from the queue and responds to it.
-func (q *waitQueue) drop(n *node, attempt leases.ID) {
-	if c := q.remove(attempt); c != nil {
-		n.reply(c.request, response{err: withdrawnError(c.request)})
+var (
+	errHeld      = &leases.HeldError{}
+	errDisplaced = &leases.UnavailableError{Reason: "the same attempt was sent again"}
+)
+
+func (q *waitQueue) empty() bool { return q.proposed == nil && len(q.waiting) == 0 }
+
+// canPropose reports whether an acquire is waiting and none is in flight.
+func (q *waitQueue) canPropose() bool { return q.proposed == nil && len(q.waiting) > 0 }
+
+// startProposal marks the first waiter as proposed and returns it.
+func (q *waitQueue) startProposal() *pendingAcquire {
+	q.proposed = q.waiting[0]
+	q.waiting = q.waiting[1:]
+	return q.proposed
+}
+
+// pushFront gives an acquire its place back after its op was rejected.
+func (q *waitQueue) pushFront(pending *pendingAcquire) {
+	q.waiting = append([]*pendingAcquire{pending}, q.waiting...)
+}
+
+// withdraw removes an attempt and responds to it, if it is waiting.
+func (q *waitQueue) withdraw(n *node, attempt leases.ID) {
+	i := q.indexOf(attempt)
+	if i < 0 {
+		return
 	}
+
+	req := q.waiting[i].request
+	q.waiting = slices.Delete(q.waiting, i, i+1)
+	n.fail(req, req.withdrawnError())
 }
 
-// remove removes and returns the waiting request for attempt, or returns nil.
-func (q *waitQueue) remove(attempt leases.ID) *pendingAcquire {
-	for i, c := range q.waiting {
-		if c.request.attempt == attempt {
-			q.waiting = append(q.waiting[:i:i], q.waiting[i+1:]...)
-			return c
-		}
+// rejectWaiting removes all waiters, and tells their clients to try again.
+func (q *waitQueue) rejectWaiting(n *node) {
+	for _, pending := range q.waiting {
+		n.fail(pending.request, errNoWindow)
 	}
-	return nil
+	q.waiting = nil
 }
 
-func (le *lessor) acquire(r *request) {
-	n := le.n
-	q := &le.queues[r.name]
-	l := le.find(r.name)
-	c := &pendingAcquire{request: r}
-	switch {
-	case slices.Contains(le.withdrawn, r.attempt):
-		n.reply(r, response{err: withdrawnError(r)})
-	case q.replace(n, r):
-	case l != nil && le.grantedTo(l, r):
-		le.repeat(r, l)
-	case l == nil && q.proposed == nil && len(q.waiting) == 0:
-		q.waiting = append(q.waiting, c)
-		le.advance(r.name)
-	case r.wait:
-		c.waited = true
-		q.waiting = append(q.waiting, c)
-	default:
-		n.reply(r, response{err: errHeld})
-	}
-}
-
-var errHeld = &leases.HeldError{}
-
-func withdrawnError(r *request) error {
-	return &leases.NotHeldError{Name: leaseNames[r.name], Reason: leases.ReasonWithdrawn}
-}
-
-// replace gives a retry the position of its attempt's earlier request, if there is one (S53).
-func (q *waitQueue) replace(n *node, r *request) bool {
-	replace := func(c *pendingAcquire) bool {
-		if c == nil || c.request.attempt != r.attempt {
+// replace gives a retry the position of its attempt's earlier request, which fails. It returns false
+// if the attempt is not in the queue (S53).
+func (q *waitQueue) replace(n *node, retry *request) bool {
+	pending := q.proposed
+	if pending == nil || pending.request.attempt != retry.attempt {
+		i := q.indexOf(retry.attempt)
+		if i < 0 {
 			return false
 		}
-		n.reply(c.request, response{err: errDisplaced})
-		c.request = r
-		return true
+		pending = q.waiting[i]
 	}
-	if replace(q.proposed) {
-		return true
-	}
-	return slices.ContainsFunc(q.waiting, replace)
+
+	n.fail(pending.request, errDisplaced)
+	pending.request = retry
+	return true
 }
 
-var errDisplaced = &leases.UnavailableError{Reason: "the same attempt was sent again"}
-
-// grantedTo reports whether l was granted to r's attempt. No other gets the same token (S21).
-func (le *lessor) grantedTo(l *leases.Lease, r *request) bool {
-	otherAttempt := le.n.s.rules.On(rules.AttemptMatches) && l.Attempt != r.attempt
-	return l.Session == r.session && !otherAttempt
+// indexOf returns an attempt's position in q.waiting, or -1.
+func (q *waitQueue) indexOf(attempt leases.ID) int {
+	return slices.IndexFunc(q.waiting, func(pending *pendingAcquire) bool { return pending.request.attempt == attempt })
 }
 
-// repeat returns the same token to a retried attempt, without extending the lease (S40).
-func (le *lessor) repeat(r *request, found *leases.Lease) {
-	le.quorumCheck(func(ok bool) {
-		l := le.find(r.name)
-		if !ok || l == nil || l.Token != found.Token {
-			le.n.reply(r, response{err: errNoWindow})
+// acquire handles a request for a lease on the Raft leader.
+func (le *lessor) acquire(req *request) {
+	n := le.node
+	q := &le.queues[req.name]
+
+	// The lessor may know the attempt already.
+	if slices.Contains(le.withdrawn, req.attempt) {
+		n.fail(req, req.withdrawnError())
+		return
+	}
+	if q.replace(n, req) {
+		return
+	}
+	lease := le.find(req.name)
+	if lease != nil && le.grantedTo(lease, req) {
+		le.repeatGrant(req, lease)
+		return
+	}
+
+	switch {
+	case lease == nil && q.empty():
+		q.waiting = append(q.waiting, &pendingAcquire{request: req})
+		le.advance(req.name)
+	case req.wait:
+		q.waiting = append(q.waiting, &pendingAcquire{request: req, waited: true})
+	default:
+		n.fail(req, errHeld)
+	}
+}
+
+// grantedTo reports whether lease was granted to req's attempt. The session alone is not enough,
+// because two attempts of one client must not share a token (S21).
+func (le *lessor) grantedTo(lease *leases.Lease, req *request) bool {
+	otherAttempt := le.node.sim.rules.On(rules.AttemptMatches) && lease.Attempt != req.attempt
+	return lease.Session == req.session && !otherAttempt
+}
+
+// repeatGrant returns the same token to a retried attempt. It does not extend the lease, because the
+// client counts the TTL from its first request (S40).
+func (le *lessor) repeatGrant(req *request, granted *leases.Lease) {
+	le.quorumCheck(func(confirmed bool) {
+		lease := le.find(req.name)
+		unchanged := lease != nil && lease.Token == granted.Token
+		if !confirmed || !unchanged {
+			le.node.fail(req, errNoWindow)
 			return
 		}
-		w := &le.deadlines[r.name]
-		le.n.reply(r, response{grant: leases.Grant{Token: l.Token, Waited: w.token == l.Token && w.waited}})
+
+		tracked := &le.deadlines[req.name]
+		waited := tracked.token == lease.Token && tracked.waited
+		le.node.reply(req, response{grant: leases.Grant{Token: lease.Token, Waited: waited}})
 	})
 }
 
-// quorumCheck confirms that this node is still the leader.
-func (le *lessor) quorumCheck(done func(ok bool)) {
-	n := le.n
-	if !n.s.rules.On(rules.QuorumCheck) {
-		done(true)
-		return
-	}
-	n.after(2*n.latency(), func() { done(le.v.hasQuorum(le.term) && le.open()) })
-}
-
 func (le *lessor) advanceAll() {
-	for i := range le.queues {
-		if len(le.queues[i].waiting) > 0 {
-			le.advance(i)
-		}
+	for name := range le.queues {
+		le.advance(name)
 	}
 }
 
-// advance proposes the head of the queue if the name is free.
+// advance proposes the first waiter's acquire, if the name is free and its TTL may be granted.
 func (le *lessor) advance(name int) {
 	q := &le.queues[name]
-	for q.proposed == nil && len(q.waiting) > 0 && le.find(name) == nil {
-		c := q.waiting[0]
-		if !le.allows(c.request.ttl) {
-			return
-		}
-		q.waiting = q.waiting[1:]
-		q.proposed = c
-		r := c.request
-		le.proposedTTLMs[name] = int(r.ttl / time.Millisecond)
-		le.propose(&table.Op{
-			Kind: table.KindAcquire, Name: leaseNames[name], Session: r.session, Attempt: r.attempt, TTL: r.ttl,
-		}, func(res table.Result, err error) { le.granted(q, name, res, err) })
+	if !q.canPropose() || le.find(name) != nil {
+		return
 	}
+	if !le.admitTTL(q.waiting[0].request.ttl) {
+		return
+	}
+
+	req := q.startProposal().request
+	le.setProposedTTL(name, req.ttl)
+
+	op := req.acquireOp()
+	le.propose(&op, func(res table.Result, err error) { le.finishAcquire(name, res, err) })
 }
 
-// granted handles the result of a proposed acquire.
-func (le *lessor) granted(q *waitQueue, name int, res table.Result, err error) {
-	c := q.proposed
+// finishAcquire handles the result of a proposed acquire.
+func (le *lessor) finishAcquire(name int, res table.Result, err error) {
+	n := le.node
+	q := &le.queues[name]
+	pending := q.proposed
+	req := pending.request
+
 	q.proposed = nil
-	le.proposedTTLMs[name] = 0
+	le.setProposedTTL(name, 0)
+
+	if err != nil {
+		n.fail(req, err)
+		return
+	}
+
+	keepsWaiting := req.wait && !le.stopped && !slices.Contains(le.withdrawn, req.attempt)
 	switch {
-	case err != nil:
-		le.n.reply(c.request, response{err: err})
 	case res.Outcome == table.Granted:
-		le.grant(c, res.Lease)
-	case res.Outcome == table.Repeated:
-		w := &le.deadlines[name]
-		le.n.reply(c.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: c.waited || w.waited}})
-	case res.Outcome == table.Rejected && c.request.wait && !le.stopped &&
-		!slices.Contains(le.withdrawn, c.request.attempt):
-		c.waited = true
-		q.waiting = append([]*pendingAcquire{c}, q.waiting...) // back to the front
+		le.grant(pending, res.Lease)
+	case res.Outcome == table.Repeated: // an earlier op granted the same attempt
+		waited := pending.waited || le.deadlines[name].waited
+		n.reply(req, response{grant: leases.Grant{Token: res.Lease.Token, Waited: waited}})
+	case res.Outcome == table.Rejected && keepsWaiting:
+		pending.waited = true
+		q.pushFront(pending)
 	default:
-		le.n.reply(c.request, response{err: errHeld})
+		n.fail(req, errHeld)
 	}
 }
 
-// grant sets a new lease's first deadline and responds (section 3, S45).
-func (le *lessor) grant(c *pendingAcquire, l *leases.Lease) {
-	ttl := l.TTL
-	if le.n.s.rules.On(rules.FirstDeadline) && c.waited {
+// grant sets a new lease's first deadline and responds. A client that waited may have died since, so
+// it gets a short deadline, which keeps it from blocking the name for a whole TTL (section 3, S45).
+func (le *lessor) grant(pending *pendingAcquire, lease *leases.Lease) {
+	n := le.node
+
+	ttl := lease.TTL
+	if n.sim.rules.On(rules.FirstDeadline) && pending.waited {
 		ttl = min(ttl, leases.FirstDeadline)
 	}
-	le.track(l, le.n.clock().Add(leases.AddDrift(ttl)), c.waited)
-	le.n.reply(c.request, response{grant: leases.Grant{Token: l.Token, Waited: c.waited}})
+	le.track(lease, n.deadlineAfter(ttl), pending.waited)
+
+	n.reply(pending.request, response{grant: leases.Grant{Token: lease.Token, Waited: pending.waited}})
 }

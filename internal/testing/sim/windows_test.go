@@ -114,9 +114,14 @@ func attemptMatches(s *Sim) {
 		do("a's release is delayed, and a starts a new attempt", func() {
 			at := s.clients[a].attempts[x]
 			delayed = &request{
-				kind: release, a: at, name: x, session: at.c.session, token: at.holder.Token(), sent: at.c.clock(),
+				kind:    release,
+				sender:  at,
+				name:    x,
+				session: at.client.session,
+				token:   at.holder.Token(),
+				sent:    at.client.clock(),
 			}
-			at.ended = at.holder.Release(at.c.clock())
+			at.ended = at.holder.Release(at.client.clock())
 			s.acquire(a, x, ttl, false)
 		}),
 		s.wait(s.lease/10),
@@ -159,7 +164,7 @@ func (s *Sim) within(d time.Duration, t stage) stage {
 // writes would postpone the takeover forever (V5).
 func ownerWrites(s *Sim) {
 	n2 := s.nodes[2]
-	s.p.Members = true
+	s.profile.Members = true
 	var restart func()
 	restart = func() {
 		if s.root.Mode == authority.Raft && !s.healed {
