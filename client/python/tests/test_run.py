@@ -1,7 +1,9 @@
 import math
+import re
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from pathlib import Path
 
 import pytest
 from harness import Cluster, Json, Proxy, Reply, error, lose_response, request
@@ -11,6 +13,17 @@ import coordd
 
 def never(run: coordd.Run) -> None:
     pytest.fail("the work ran")
+
+
+def test_readme_example_runs_once(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    readme = (Path(__file__).parents[3] / "README.md").read_text()
+    [program] = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)
+    monkeypatch.setenv("COORDD_ADDR", proxy.url)
+
+    keys = list[str]()
+    for _ in range(2):
+        exec(program, {"bill": lambda key, token: keys.append(key)})
+    assert len(keys) == len(set(keys)) > 0  # there are two keys if 02:00 has passed in between
 
 
 def test_completed_key_is_skipped(proxy: Proxy, name: str) -> None:

@@ -248,8 +248,18 @@ func TestTakeoverThroughADistantStore(t *testing.T) {
 	explore(t, scenario{config: cfg, cost: 4, run: func(c *Cluster) {
 		lost, other := c.LeaderSite()
 		jobs := c.startJobs(other, 100)
+		newcomer := c.Client("newcomer", ClientConfig{Site: other, Nodes: c.NodesAt(other)})
+
+		fault := time.Now()
 		c.loseProvider(lost)
+		granted := c.timeGrant(newcomer, "free", 0)
 		c.checkSurvivors(jobs)
+
+		pause := (<-granted).Sub(fault)
+		c.t.Logf("grants paused for %v", pause)
+		if pause > grantBound {
+			c.Violationf("a free name was granted after %v, want at most %v", pause, grantBound)
+		}
 	}})
 }
 
