@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/client"
+	"github.com/coordd/coordd/internal/testing/elapse"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 )
 
@@ -39,7 +40,7 @@ func (l *ledger) ServeHTTP(_ http.ResponseWriter, r *http.Request) {
 	l.held[account], l.tokens[account] = true, token
 	l.mu.Unlock()
 
-	<-time.After(100 * time.Millisecond) // the work, which keeps the account held nearly all the time
+	elapse.For(100*time.Millisecond, "this is the work, which keeps the account held nearly all the time")
 
 	l.mu.Lock()
 	defer l.mu.Unlock()

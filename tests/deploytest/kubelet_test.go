@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/testing/elapse"
 	"github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -179,7 +180,7 @@ func (s site) outcomes(t *testing.T, job string) (map[string]string, error) {
 // waitCompleted waits for a minute's run.
 func (s site) waitCompleted(t *testing.T, job string, minute time.Time) {
 	t.Helper()
-	<-time.After(time.Until(minute))
+	elapse.For(time.Until(minute), "the run is not due before its minute")
 	eventually(t, func() error {
 		if outcomes, err := s.outcomes(t, job); outcomes[runs.ScheduledKey(minute)] != "completed" {
 			return fmt.Errorf("%s did not complete %v: %v, %v", job, minute, outcomes, err)
@@ -520,11 +521,11 @@ func (c *twoClouds) hungJob(t *testing.T) {
 func (c *twoClouds) arbiterOutage(t *testing.T) {
 	minute := time.Now().Add(15 * time.Second).Truncate(time.Minute).Add(time.Minute)
 	c.aws.waitCompleted(t, "tick", minute.Add(-time.Minute))
-	<-time.After(time.Until(minute.Add(-15 * time.Second)))
+	elapse.For(time.Until(minute.Add(-15*time.Second)), "the outage must begin just before the scheduled time")
 	_, port, _ := net.SplitHostPort(tableAddress)
 	run(t, nil,
 		"nft", "table inet outage { chain input { type filter hook input priority 0; tcp dport "+port+" drop; }; }")
-	<-time.After(time.Until(minute.Add(35 * time.Second)))
+	elapse.For(time.Until(minute.Add(35*time.Second)), "the outage must last beyond the scheduled time")
 	err := c.aws.evict(t, c.aws.member(1))
 	run(t, nil, "nft", "delete table inet outage")
 	if !strings.Contains(fmt.Sprint(err), "disruption budget") {
@@ -537,7 +538,7 @@ func (c *twoClouds) arbiterOutage(t *testing.T) {
 // A job keeps its lease while the leader is evicted, and while all members get a new image.
 func (c *twoClouds) evictionAndUpgrade(t *testing.T) {
 	long := c.work.hold(t, "long", func() { c.aws.startJob(t, "long") })
-	expiry := time.After(leases.DefaultTTL) // without a single renewal, the job could pass before this
+	expiry := time.Now().Add(leases.DefaultTTL)
 	leader := c.aws.waitHealthy(t, 4).Leader
 	home, _ := c.sites(strings.Split(leader, "-")[1])
 	uid := home.kubectl("get", "pod", leader, "--ignore-not-found", "-o", "jsonpath={.metadata.uid}")
@@ -558,7 +559,7 @@ func (c *twoClouds) evictionAndUpgrade(t *testing.T) {
 		s.waitRollout(t)
 	}
 	c.aws.waitHealthy(t, 4)
-	<-expiry
+	elapse.For(time.Until(expiry), "a shorter job could pass without a single renewal")
 	close(long.finish)
 	c.aws.waitJob(t, "long", "Complete")
 	c.work.want(t, "long", long.key, 1)

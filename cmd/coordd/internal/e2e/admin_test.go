@@ -3,12 +3,10 @@ package e2e
 import (
 	"encoding/json"
 	"errors"
-	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -19,18 +17,11 @@ import (
 	"github.com/coordd/coordd/node"
 )
 
-func (s *testCluster) name(i int) string { return fmt.Sprintf("n%d", i+1) }
-
-func (s *testCluster) data(i int) string { return filepath.Join(s.dir, s.name(i)) }
-
 // Admin commands work through any member's socket, not only the leader's.
 func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 	integration(t, light)
-	s := newTestCluster(t)
-	for i := range s.members {
-		s.start(i)
-	}
-	leader := slices.Index(s.addrs, s.ready(20*time.Second).LeaderAddress)
+	s := startCluster(t, threeMembers())
+	leader, _ := s.waitLeader("a member leads")
 	next, removed := (leader+1)%3, (leader+2)%3
 
 	var (
@@ -53,26 +44,13 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 		"--cluster-id", strings.Repeat("1", 32)), cli.ExitUsage, "wrong cluster")
 	wantFailure(t, command(t, "member", "transfer-leadership", "n9", "--data-dir", s.data(removed)), cli.ExitUsage,
 		`"n9"`, "[n1 n2 n3]")
-	wantFailure(
-		t,
-		command(
-			t,
-			"member",
-			"remove",
-			s.name(removed),
-			"--admin-socket",
-			filepath.Join(s.data(leader), node.AdminSocketName),
-		),
-		cli.ExitUsage,
-		s.name(removed),
-		s.addrs[removed],
-		"force",
-	)
+	socket := filepath.Join(s.data(leader), node.AdminSocketName)
+	wantFailure(t, command(t, "member", "remove", s.name(removed), "--admin-socket", socket),
+		cli.ExitUsage, s.name(removed), s.addrs[removed], "force")
 	wantFailure(t, command(t, "member", "remove", s.name(next), "--data-dir", s.data(next), "--force"), cli.ExitUsage,
 		"transfer-leadership first")
 
-	s.members[removed].signal(syscall.SIGKILL)
-	s.members[removed].wait(5 * time.Second)
+	s.kill(removed)
 	wantFailure(t, command(t, "member", "remove", s.name(removed), "--data-dir", s.data(removed)), cli.ExitUnavailable,
 		"nothing is listening on "+s.data(removed))
 	setenv(t, "COORDD_DATA_DIR", s.data(leader))
@@ -106,23 +84,15 @@ func TestTransferLeadershipAndRemoveMember(t *testing.T) {
 	s.members[removed].wait(20 * time.Second)
 	s.members[removed].waitOutput("moved the data to "+s.data(removed)+".removed", time.Second)
 	s.start(removed)
-	s.ready(20 * time.Second)
+	s.waitHealthy("the member has rejoined")
 }
 
 func TestAdminCommandWaitsForLeader(t *testing.T) {
 	integration(t, light)
-	s := newTestCluster(t)
-	for i := range s.members {
-		s.start(i)
-	}
-	leader := slices.Index(s.addrs, s.ready(20*time.Second).LeaderAddress)
+	s := startCluster(t, threeMembers())
+	leader, _ := s.waitLeader("a member leads")
 	by := (leader + 1) % 3
-	for i := range s.members {
-		if i != by {
-			s.members[i].signal(syscall.SIGKILL)
-			s.members[i].wait(5 * time.Second)
-		}
-	}
+	s.kill(s.except(by)...)
 	eventually(t, 10*time.Second, "the member has no leader", func() bool {
 		view, _ := clusterStatus(t, s.addrs[by])
 		return view.Node == s.name(by) && view.Leader == ""

@@ -44,7 +44,7 @@ func inCgroup(t *testing.T, group, program string) string {
 }
 
 // limitCPU gives each member a CPU limit.
-func limitCPU(d *deployment, cpus float64) {
+func limitCPU(d *cluster, cpus float64) {
 	const period = 100_000 // microseconds
 	for i := range d.nodes {
 		d.binaries[i] = inCgroup(d.t, newCgroup(d.t, "", "cpu.cfs_quota_us", "cpu.max", int(cpus*period)), binary(d.t))
@@ -52,7 +52,7 @@ func limitCPU(d *deployment, cpus float64) {
 }
 
 // requestCPU gives each member a share of a machine that other programs keep busy, as on a full Kubernetes node.
-func requestCPU(d *deployment, cpus float64) {
+func requestCPU(d *cluster, cpus float64) {
 	const total = 2000
 	t, share := d.t, int(total*cpus)/runtime.NumCPU()
 	weighted := func(parent string, weight int) string {
@@ -70,24 +70,24 @@ func requestCPU(d *deployment, cpus float64) {
 
 // Small members let this machine run far more clients than they can serve.
 func TestNewClientsDoNotEndLeases(t *testing.T) {
-	testNewClients(t, func(d *deployment, _ float64) { limitCPU(d, 0.1) }, 60, 100)
+	testNewClients(t, func(d *cluster, _ float64) { limitCPU(d, 0.1) }, 60, 100)
 }
 
 // Only their waiting time tells the members that they are small.
 func TestNewClientsDoNotEndLeasesOnABusyMachine(t *testing.T) {
-	testNewClients(t, func(d *deployment, left float64) { requestCPU(d, 0.15/left) },
+	testNewClients(t, func(d *cluster, left float64) { requestCPU(d, 0.15/left) },
 		100, 0.15*node.ClientsPerCPU*5/4)
 }
 
 // restrict gets the part of the machine that the clients leave.
-func testNewClients(t *testing.T, restrict func(d *deployment, left float64), minLeases, maxLeases int) {
+func testNewClients(t *testing.T, restrict func(d *cluster, left float64), minLeases, maxLeases int) {
 	tier.Require(t, tier.Soak)
 	if race.Enabled {
 		t.Skip("the race detector multiplies the cost of a handshake")
 	}
 	const interval = time.Second / 30
 	for name, tc := range map[string]struct {
-		start func(*deployment, int) holders
+		start func(*cluster, int) holders
 		left  float64
 	}{
 		"go":              {goClients{interval: interval}.start, 1},
@@ -100,7 +100,8 @@ func testNewClients(t *testing.T, restrict func(d *deployment, left float64), mi
 			d := newLoadDeployment(t)
 			d.binaries = map[int]string{}
 			restrict(d, tc.left)
-			d.startAll()
+			d.start(0, 1, 2, 3)
+			d.waitHealthy("bootstrap")
 			leader, _ := d.waitLeader("before the clients")
 			h := tc.start(d, 1500)
 			h.begin()

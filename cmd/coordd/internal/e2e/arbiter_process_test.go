@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -109,30 +108,22 @@ func TestClusterContinuesAfterRecoveryOfDeletedTable(t *testing.T) {
 func TestJobSurvivesQuorumLossOnDynamoDB(t *testing.T) {
 	integration(t, light)
 	at := localTable(t).initialize(t, quickSettings...)
-	s := newTestCluster(t)
-	s.flags = at.flags("--rebootstrap-after", "1s", "--election-timeout", "300ms")
-	for i := range s.members {
-		s.start(i)
-	}
-	s.ready(30 * time.Second)
+	config := threeMembers()
+	config.arbiter = at
+	config.rebootstrapAfter = time.Second
+	s := startCluster(t, config)
 	ended := filepath.Join(t.TempDir(), "ended")
-	job := launch(t, "run", "nightly", "--addr", s.all(), "--ttl", "10s", "--", "sh", "-c",
+	job := s.launch("run", "nightly", "--ttl", "10s", "--", "sh", "-c",
 		`echo "token $COORDD_FENCING_TOKEN"; while ! [ -e "$0" ]; do sleep 0.1; done`, ended)
 	job.waitOutput("token ", 20*time.Second)
 
-	view := s.ready(20 * time.Second)
-	left := slices.Index(s.addrs, view.LeaderAddress)
-	for i, m := range s.members {
-		if i != left {
-			m.signal(syscall.SIGKILL)
-			m.wait(5 * time.Second)
-		}
-	}
+	left, _ := s.waitHealthy("the job runs")
+	s.kill(s.except(left)...)
 	eventually(t, 60*time.Second, "the survivor grants leases", func() bool {
 		view, ok := clusterStatus(t, s.all())
 		return ok && view.Authority.Mode == string(authority.Fallback)
 	})
-	if got := command(t, "status", "--addr", s.all()); !strings.Contains(got.stdout, "in fallback mode") {
+	if got := s.command("status"); !strings.Contains(got.stdout, "in fallback mode") {
 		t.Errorf("got %+v, want fallback mode", got)
 	}
 	var shown admincmd.RegistersView
@@ -144,11 +135,7 @@ func TestJobSurvivesQuorumLossOnDynamoDB(t *testing.T) {
 		t.Errorf("got %+v (%v), want the job's lease and token in a shard", got, err)
 	}
 
-	for i := range s.members {
-		if i != left {
-			s.start(i)
-		}
-	}
+	s.start(s.except(left)...)
 	eventually(t, 60*time.Second, "the cluster fails back to Raft", func() bool {
 		view, ok := clusterStatus(t, s.all())
 		return ok && view.Authority.Mode == string(authority.Raft)
@@ -164,23 +151,18 @@ func TestJobSurvivesQuorumLossOnDynamoDB(t *testing.T) {
 func TestJobSurvivesArbiterAdoption(t *testing.T) {
 	integration(t, light)
 	at := localTable(t).initialize(t, quickSettings...)
-	s := newTestCluster(t)
-	for i := range s.members {
-		s.start(i)
-	}
-	s.ready(30 * time.Second)
+	s := startCluster(t, threeMembers())
 	ended := filepath.Join(t.TempDir(), "ended")
-	job := launch(t, "run", "nightly", "--addr", s.all(), "--ttl", "20s", "--", "sh", "-c",
+	job := s.launch("run", "nightly", "--ttl", "20s", "--", "sh", "-c",
 		`echo "token $COORDD_FENCING_TOKEN"; while ! [ -e "$0" ]; do sleep 0.1; done`, ended)
 	job.waitOutput("token ", 20*time.Second)
 	wantFailure(t, command(t, "arbiter", "adopt", "--data-dir", s.data(0)), cli.ExitUsage, "arbiter")
 
+	s.arbiter = at // this replaces --join and --bootstrap
+	s.flags = []string{"--join", s.all()}
 	for i := range s.members {
-		s.members[i].signal(syscall.SIGTERM)
-		s.members[i].wait(10 * time.Second)
-		line := slices.DeleteFunc(s.args(i), func(word string) bool { return word == "--bootstrap" })
-		s.members[i] = launch(t, at.flags(line...)...)
-		s.ready(30 * time.Second)
+		s.restart(i, 10*time.Second)
+		s.waitHealthy(s.name(i) + " has the arbiter's flags")
 	}
 	if view, _ := clusterStatus(t, s.all()); view.Authority != nil {
 		t.Errorf("got authority %+v before adoption, want none", view.Authority)

@@ -25,37 +25,38 @@ import (
 	"github.com/coordd/coordd/transport"
 )
 
-// policyCluster has default settings, TLS and a policy of 100 rules.
-type policyCluster struct {
-	*tlsCluster
-	issuer *oidctest.Issuer
-	member certFiles
-	https  *http.Client // presents the member certificate
-	leader int
+// policyLoad issues tokens to the clients of a cluster that has default settings, TLS and a policy
+// of 100 rules.
+type policyLoad struct {
+	*cluster
+	dir     string // has the policy and the tokens
+	issuer  *oidctest.Issuer
+	member  certFiles
+	https   *http.Client // presents the member certificate
+	leading int          // the leader's index
 }
 
 const policyTeams = 100 // each has a rule
 
-// startPolicyCluster does not call t.Parallel, because other tests would distort the measurements.
-func startPolicyCluster(t *testing.T) *policyCluster {
+// startPolicyLoad does not call t.Parallel, because other tests would distort the measurements.
+func startPolicyLoad(t *testing.T) *policyLoad {
 	tier.Require(t, tier.Soak)
 	if race.Enabled {
 		t.Skip("the race detector distorts the measurements")
 	}
-	s := &policyCluster{issuer: oidctest.Start(t), member: newCertAuthority(t).issue("node")}
-	s.tlsCluster = newTLSCluster(t, s.member.load(t))
+	s := &policyLoad{dir: memoryDir(t), issuer: oidctest.Start(t), member: newCertAuthority(t).issue("node")}
 	s.https = httpsClient(t, s.member.load(t))
-	policy := s.writePolicy("acquire")
-	for i := range s.members {
-		s.flags = append(s.member.flags(), "--data-dir", s.data(i), "--join", s.all(),
-			"--bootstrap", "--policy", policy)
-		s.testCluster.start(i)
-	}
-	s.leader = slices.Index(s.addrs, s.waitHealthy().GetLeaderAddress())
+
+	s.cluster = newCluster(t, clusterConfig{
+		size: 3, memberCert: s.member.forAll, client: s.member, waitTimeout: time.Minute,
+	})
+	s.policy = s.writePolicy("acquire")
+	s.start(0, 1, 2)
+	s.leading, _ = s.waitHealthy("bootstrap")
 	return s
 }
 
-func (s *policyCluster) writePolicy(verbs string) (file string) {
+func (s *policyLoad) writePolicy(verbs string) (file string) {
 	text := fmt.Sprintf("issuers: [%s]\nrules:\n", s.issuer.Config("k8s"))
 	for team := range policyTeams {
 		text += fmt.Sprintf(`- {subjects: ["k8s:system:serviceaccount:team%d:*"], verbs: [%s], `+
@@ -65,48 +66,33 @@ func (s *policyCluster) writePolicy(verbs string) (file string) {
 }
 
 // writeToken writes or replaces the token of client i, which belongs to team i%policyTeams.
-func (s *policyCluster) writeToken(i int, lifetime time.Duration) (file string) {
+func (s *policyLoad) writeToken(i int, lifetime time.Duration) (file string) {
 	subject := fmt.Sprintf("system:serviceaccount:team%d:job%d", i%policyTeams, i)
 	padding := map[string]any{"kubernetes.io": strings.Repeat("x", 300)} // about 1 KB, as in a pod
 	return s.writeFile(fmt.Sprint("token", i), s.issuer.Token(subject, lifetime, padding))
 }
 
-func (s *policyCluster) writeFile(name, text string) string {
+func (s *policyLoad) writeFile(name, text string) string {
 	file := filepath.Join(s.dir, name)
-	s.check(os.WriteFile(file, []byte(text), 0o600))
+	noError(s.t, os.WriteFile(file, []byte(text), 0o600))
 	return file
 }
 
-func (s *policyCluster) tokenTLS(i int, lifetime time.Duration) *transport.TLS {
+func (s *policyLoad) tokenTLS(i int, lifetime time.Duration) *transport.TLS {
 	tls, err := transport.LoadTokenTLS(s.writeToken(i, lifetime), s.member.ca)
-	s.check(err)
+	noError(s.t, err)
 	return tls
 }
 
-func (s *policyCluster) dial(addrs []string, tls *transport.TLS) *client.Client {
+func (s *policyLoad) dial(addrs []string, tls *transport.TLS) *client.Client {
 	c, err := client.Dial(addrs, client.WithTLS(tls))
-	s.check(err)
+	noError(s.t, err)
 	s.t.Cleanup(func() { _ = c.Close(s.t.Context()) }) // the context has ended, so it does not wait
 	return c
 }
 
-func (s *policyCluster) check(err error) {
-	s.t.Helper()
-	if err != nil {
-		s.t.Fatal(err)
-	}
-}
-
-func httpsClient(t *testing.T, tls *transport.TLS) *http.Client {
-	c := &http.Client{
-		Timeout: time.Minute, Transport: &http.Transport{TLSClientConfig: tls.Client, MaxIdleConnsPerHost: 64},
-	}
-	t.Cleanup(c.CloseIdleConnections)
-	return c
-}
-
-func (s *policyCluster) get(c *http.Client, member int, path string, header http.Header) (string, error) {
-	req, _ := http.NewRequest(http.MethodGet, strings.Replace(s.url(member), "http", "https", 1)+path, nil)
+func (s *policyLoad) get(c *http.Client, member int, path string, header http.Header) (string, error) {
+	req, _ := http.NewRequest(http.MethodGet, s.url(member)+path, nil)
 	req.Header = header
 	resp, err := c.Do(req)
 	if err != nil {
@@ -121,11 +107,11 @@ func (s *policyCluster) get(c *http.Client, member int, path string, header http
 }
 
 // metrics returns the sums over the given members.
-func (s *policyCluster) metrics(members ...int) sums {
+func (s *policyLoad) metrics(members ...int) sums {
 	all := sums{}
 	for _, i := range members {
 		body, err := s.get(s.https, i, "/metrics", http.Header{})
-		s.check(err)
+		noError(s.t, err)
 		all.add(s.t, body)
 	}
 	return all
@@ -137,14 +123,14 @@ func TestAuthenticatedClientsKeepLeases(t *testing.T) {
 		seconds, rotation   = 180, 30 // each client gets a new token every 30 s
 		lifetime            = 75 * time.Second
 	)
-	s := startPolicyCluster(t)
+	s := startPolicyLoad(t)
 	var held []*client.Lease
 	for i := range clients {
 		c := s.dial(s.addrs, s.tokenTLS(i, 2*lifetime)) // it must also outlast this loop
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		for n := range leasesEach {
 			l, err := c.TryAcquire(ctx, fmt.Sprintf("team%d/%d/%d", i%policyTeams, i, n))
-			s.check(err)
+			noError(s.t, err)
 			held = append(held, l)
 		}
 		cancel()
@@ -186,7 +172,7 @@ func TestAuthenticatedClientsKeepLeases(t *testing.T) {
 	if lost := slices.DeleteFunc(held, func(l *client.Lease) bool { return l.Err() == nil }); len(lost) > 0 {
 		t.Errorf("%d leases were lost, the first with: %v", len(lost), lost[0].Err())
 	}
-	if m := s.metrics(s.leader); m["coordd_leases"] != clients*leasesEach || m["process_open_fds"] < clients {
+	if m := s.metrics(s.leading); m["coordd_leases"] != clients*leasesEach || m["process_open_fds"] < clients {
 		t.Errorf("the leader has %v leases and %v files, want every lease and connection",
 			m["coordd_leases"], m["process_open_fds"])
 	}
@@ -210,15 +196,15 @@ func median(values []float64) float64 { return slices.Sorted(slices.Values(value
 
 // TestAuthorizationCost compares a token with a member certificate, to which no rules apply.
 func TestAuthorizationCost(t *testing.T) {
-	s := startPolicyCluster(t)
-	addrs := s.addrs[s.leader : s.leader+1]
+	s := startPolicyLoad(t)
+	addrs := s.addrs[s.leading : s.leading+1]
 	type operation func(name string) error
 	var pair, get, https [2]operation // with the certificate, and with the token
 	for side, tls := range []*transport.TLS{s.member.load(t), s.tokenTLS(policyTeams-1, time.Hour)} {
 		c, web, header := s.dial(addrs, tls), httpsClient(t, tls), http.Header{}
 		if tls.Token != nil {
 			token, err := tls.Token()
-			s.check(err)
+			noError(s.t, err)
 			header.Set("Authorization", "Bearer "+token)
 		}
 		pair[side] = func(name string) error {
@@ -230,7 +216,7 @@ func TestAuthorizationCost(t *testing.T) {
 		}
 		get[side] = func(name string) error { _, err := c.Get(t.Context(), name); return err }
 		https[side] = func(name string) error {
-			_, err := s.get(web, s.leader, "/v1/lease?name="+name, header)
+			_, err := s.get(web, s.leading, "/v1/lease?name="+name, header)
 			return err
 		}
 	}
@@ -269,7 +255,7 @@ func TestAuthorizationCost(t *testing.T) {
 
 // measure runs op in 64 workers. It returns the operations per second, and the CPU seconds that each
 // took in the members and this process together.
-func (s *policyCluster) measure(prefix string, op func(name string) error) (rate, cost float64) {
+func (s *policyLoad) measure(prefix string, op func(name string) error) (rate, cost float64) {
 	var count atomic.Int64
 	var workers sync.WaitGroup
 	errs := make([]error, 64)
@@ -283,20 +269,20 @@ func (s *policyCluster) measure(prefix string, op func(name string) error) (rate
 		})
 	}
 	workers.Wait()
-	s.check(cmp.Or(errs...))
+	noError(s.t, cmp.Or(errs...))
 	n := float64(count.Load())
 	return n / time.Since(start).Seconds(), (s.cpuTime() - before).Seconds() / n
 }
 
 // cpuTime reads the processes' CPU clocks, because their metrics have a resolution of only 10 ms.
-func (s *policyCluster) cpuTime() (sum time.Duration) {
+func (s *policyLoad) cpuTime() (sum time.Duration) {
 	pids := []int{os.Getpid()}
 	for _, m := range s.members {
 		pids = append(pids, m.cmd.Process.Pid)
 	}
 	for _, pid := range pids {
 		var now unix.Timespec
-		s.check(unix.ClockGettime(int32(^pid<<3|2), &now)) // the ID from clock_getcpuclockid(3)
+		noError(s.t, unix.ClockGettime(int32(^pid<<3|2), &now)) // the ID from clock_getcpuclockid(3)
 		sum += time.Duration(now.Nano())
 	}
 	return sum

@@ -10,28 +10,29 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// startSingle starts a one-member cluster and waits until it serves.
-func startSingle(t *testing.T, flags ...string) *testCluster {
+// startSingle starts a one-member cluster that has its own address in --join, and waits until it
+// serves.
+func startSingle(t *testing.T) *cluster {
 	t.Helper()
-	s := newTestCluster(t)
-	s.members, s.addrs = s.members[:1], s.addrs[:1]
-	s.members[0] = launch(t, append(s.args(0), flags...)...)
-	s.ready(20 * time.Second)
+	s := newCluster(t, clusterConfig{size: 1, electionTimeout: testElection, waitTimeout: 20 * time.Second})
+	s.flags = []string{"--join", s.all()}
+	s.start(0)
+	s.waitHealthy("bootstrap")
 	return s
 }
 
 // grant acquires and releases a lease, and returns its token.
-func (s *testCluster) grant(name string) tokens.Token {
+func (s *cluster) grant(name string) tokens.Token {
 	s.t.Helper()
 	var g struct {
 		Token   tokens.Token `json:"token"`
 		Session string       `json:"session"`
 	}
-	got := command(s.t, "lease", "acquire", name, "--addr", s.all(), "-o", "json")
+	got := s.command("lease", "acquire", name, "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &g); got.code != 0 || err != nil {
 		s.t.Fatalf("got %+v (%v), want a lease", got, err)
 	}
-	got = command(s.t, "lease", "release", name, "--addr", s.all(), "--token", g.Token.String(), "--session", g.Session)
+	got = s.command("lease", "release", name, "--token", g.Token.String(), "--session", g.Session)
 	if got.code != 0 {
 		s.t.Fatalf("release: got %+v", got)
 	}

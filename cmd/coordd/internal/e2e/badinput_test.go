@@ -39,8 +39,8 @@ import (
 // Every method and port rejects invalid input with a clear error, and the member keeps serving.
 func TestInvalidInputIsRejected(t *testing.T) {
 	integration(t, heavy)
-	s := startStable(t)
-	urls := urlsLeaderFirst(t, s.addrs)
+	s := startCluster(t, stableMembers())
+	urls := urlsLeaderFirst(s)
 	b, other := newBadInput(t, s, urls[0]), newBadInput(t, s, urls[1])
 	for _, part := range []struct {
 		name string
@@ -62,10 +62,8 @@ func TestInvalidInputIsRejected(t *testing.T) {
 			post(t, url+"/v1/release", holderFields(g)).ok()
 		}
 		for _, m := range s.members {
-			select {
-			case <-m.ended:
+			if m.exited() {
 				t.Fatalf("after %s: coordd %v exited", part.name, m.args)
-			default:
 			}
 			if logs := m.out.String(); strings.Contains(logs, "panic") {
 				t.Fatalf("after %s: coordd %v printed %s", part.name, m.args, logs)
@@ -87,7 +85,7 @@ type badInput struct {
 }
 
 // newBadInput connects to the member that serves HTTP at url.
-func newBadInput(t *testing.T, s *testCluster, url string) *badInput {
+func newBadInput(t *testing.T, s *cluster, url string) *badInput {
 	t.Helper()
 	b := &badInput{
 		addr: s.addrs[slices.IndexFunc(s.addrs, func(addr string) bool { return httpURL(addr) == url })],

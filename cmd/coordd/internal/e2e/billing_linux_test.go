@@ -254,7 +254,7 @@ func (j *billingJob) attempts(date string) (all []string) {
 
 func testPythonWorkerBillsEachDateOnce(t *testing.T) {
 	at, _ := emptyTable(t, quickSettings...)
-	q := newTwoSites(t, at)
+	q := newCluster(t, twoSites(t, at))
 	q.start(0, 1, 2, 3)
 	source := readText(t, billingScript)
 	j := &billingJob{t: t, source: source, store: dynamolocal.Endpoint(t)}

@@ -3,33 +3,26 @@ package e2e
 import (
 	"context"
 	"encoding/json"
+	"slices"
 	"strconv"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/statecmd"
+	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
 // After all members are killed, they recover the last confirmed value or the one in flight.
 func TestCheckpointsSurviveClusterCrash(t *testing.T) {
 	integration(t, light)
-	s := newTestCluster(t)
+	config := threeMembers()
+	config.sites = []string{"east", "east", "west"}
+	s := newCluster(t, config)
 	begin := func() {
-		for i := range s.members {
-			site := "east"
-			if i == 2 {
-				site = "west"
-			}
-			s.members[i] = launch(t, append(s.args(i), "--site", site)...)
-		}
-		eventually(t, 20*time.Second, "three voters, all of them synced", func() bool {
-			view, ok := clusterStatus(t, s.all())
-			for _, m := range view.Members {
-				ok = ok && m.Voter && !m.Unsynced
-			}
-			return ok && len(view.Members) == len(s.members)
+		s.start(0, 1, 2)
+		s.waitLeaderWith("three voters, all of them synced", func(status *coorddv1.ClusterStatus) bool {
+			return s.isHealthy(status) && !slices.ContainsFunc(status.GetMembers(), (*coorddv1.Member).GetUnsynced)
 		})
 	}
 	begin()
@@ -67,12 +60,7 @@ func TestCheckpointsSurviveClusterCrash(t *testing.T) {
 	case n := <-last:
 		t.Fatalf("Put failed after %d values", n)
 	}
-	for _, m := range s.members {
-		m.signal(syscall.SIGKILL)
-	}
-	for _, m := range s.members {
-		m.wait(10 * time.Second)
-	}
+	s.kill(0, 1, 2)
 	stop()
 	confirmed := <-last
 	canceled, cancel := context.WithCancel(ctx)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/testing/elapse"
 	"github.com/coordd/coordd/internal/testing/emulator/azuritelocal"
 	"github.com/coordd/coordd/internal/testing/emulator/dynamolocal"
 	"github.com/coordd/coordd/internal/testing/emulator/sqllocal"
@@ -148,7 +149,7 @@ cd / && coordd fence check "$COORDD_LEASE" "$COORDD_FENCING_TOKEN"
 	network.partition([]string{"aws"}, anyClient) // to this network, every process is a client
 	members[0].signal(syscall.SIGKILL)
 	members[1].signal(syscall.SIGKILL)
-	outlived := time.After(leases.DefaultTTL + time.Second)
+	outlived := time.Now().Add(leases.DefaultTTL + time.Second)
 
 	// A Go program gets a new lease, with a certificate that was renewed during the outage.
 	if got := workstation.run(renew); !strings.Contains(got, "no response") {
@@ -168,7 +169,7 @@ cd / && coordd fence check "$COORDD_LEASE" "$COORDD_FENCING_TOKEN"
 		t.Errorf("got code %d for another client's name, want 77", code)
 	}
 
-	<-outlived
+	elapse.For(time.Until(outlived), "the job must outlast its TTL during the outage")
 	worker.write("finish", "")
 	if code := job.wait(changeTimeout); code != 0 {
 		t.Fatalf("the job ended with code %d", code)

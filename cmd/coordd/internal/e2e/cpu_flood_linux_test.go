@@ -12,7 +12,6 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -31,6 +30,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/internal/protocol/timing"
+	"github.com/coordd/coordd/internal/testing/elapse"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -91,22 +91,22 @@ func TestFloodsDoNotEndLeases(t *testing.T) {
 
 func testFlood(t *testing.T, flood, policy string, site bool) {
 	at, _ := emptyTable(t)
-	d, ca := newDeployment(t, at), newCertAuthority(t)
-	d.addrs, d.arbiter = d.listen, slices.Repeat([]string{at.endpoint}, len(d.nodes))
-	var policyFlags []string
-	if policy != "" {
-		policyFlags = []string{"--policy", filepath.Join(t.TempDir(), "policy.yaml")}
-		noError(t, os.WriteFile(policyFlags[1], []byte(policy), 0o600))
-	}
-	d.settings = func(i int) []string { return append(ca.issue(d.nodes[i]).flags(), policyFlags...) }
+	ca := newCertAuthority(t)
 	issue := func(name string) certFiles {
 		f, err := pki.Client(ca.dir, name, time.Hour)
 		noError(t, err)
 		return certFiles{f.Cert, f.Key, f.CA}
 	}
-	victim, tenant := issue("victim").load(t), issue("tenant")
-	d.http.Transport = &http.Transport{DisableKeepAlives: true, TLSClientConfig: victim.Client}
-	d.startAll()
+
+	config := deployment(t, at)
+	config.network = nil // its proxies run in this process, where the clients would delay them
+	config.memberCert = ca.issue
+	config.client = issue("victim")
+	if policy != "" {
+		config.policy = tempFile(t, policy)
+	}
+	victim, tenant := config.client.load(t), issue("tenant")
+	d := startCluster(t, config)
 	leader, _ := d.waitLeader("before the flood")
 
 	var held []*client.Lease
@@ -127,12 +127,12 @@ func testFlood(t *testing.T, flood, policy string, site bool) {
 
 	least, leastHTTP := leases.DefaultTTL, leases.DefaultTTL
 	watch := func(period time.Duration) {
-		for end := time.Now().Add(period); time.Now().Before(end); <-time.After(100 * time.Millisecond) {
+		sampleUntil(time.Now().Add(period), 100*time.Millisecond, func() {
 			for _, l := range held {
 				least = min(least, l.Deadline().Sub(clock.System().Now()))
 			}
 			leastHTTP = min(leastHTTP, worker.validity())
-		}
+		})
 	}
 	watch(5 * time.Second)
 	if d.kill(leader); site {
@@ -150,20 +150,13 @@ func testFlood(t *testing.T, flood, policy string, site bool) {
 }
 
 // startFlood floods every member from an address of its own, until the test ends.
-func startFlood(d *deployment, leader int, tenant certFiles, flood string) {
+func startFlood(d *cluster, leader int, tenant certFiles, flood string) {
 	// A real client has its own CPUs.
 	cmd := commandOf(d.t, "nice", "-n", "10", selfCommand(d.t).Path, "-test.run=^TestFloodProcess$")
 	cmd.Env = append(cmd.Env, "TEST_FLOOD="+strings.Join(append([]string{
 		flood, tenant.cert, tenant.key, tenant.ca, "127.0.0.9", d.addrs[leader],
 	}, d.addrs...), ","))
 	startProcess(d.t, cmd).waitOutput("flooding", changeTimeout)
-}
-
-func noError(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 // inParallel calls f for each number below n, and stops the test after an error.
@@ -193,7 +186,7 @@ func (h *httpHolder) validity() time.Duration {
 	return time.Until(h.deadline)
 }
 
-func startHTTPHolder(t *testing.T, d *deployment, config *tls.Config) *httpHolder {
+func startHTTPHolder(t *testing.T, d *cluster, config *tls.Config) *httpHolder {
 	web := &http.Client{
 		Timeout: 3 * time.Second, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: config},
 	}
@@ -297,7 +290,7 @@ func (f *flooder) repeat(n int, send func() (up bool)) {
 		go func() {
 			for <-f.started; f.ctx.Err() == nil; {
 				if !send() {
-					<-time.After(time.Second)
+					elapse.For(time.Second, "a client backs off while its member is down")
 				}
 			}
 		}()

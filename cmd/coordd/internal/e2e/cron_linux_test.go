@@ -18,6 +18,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/testing/elapse"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
@@ -179,7 +180,7 @@ func listRuns(t *testing.T, addr, job string) []runs.Run {
 func TestCronRunsEachTimeOnce(t *testing.T) {
 	integration(t, heavy)
 	at, _ := emptyTable(t, quickSettings...)
-	q := newTwoSites(t, at).startAll()
+	q := startCluster(t, twoSites(t, at))
 	k := startTicker(t, strings.Join(q.listen, ","),
 		strings.Join(slices.Concat(q.listen[2:], q.listen[:2]), ","))
 	start := time.Now()
@@ -187,7 +188,7 @@ func TestCronRunsEachTimeOnce(t *testing.T) {
 	_, _, resume := k.hold()
 	q.network.partition(q.nodes, theArbiter)
 	resume()
-	<-time.After(10 * time.Second) // longer than --timeout and --ttl
+	elapse.For(10*time.Second, "the outage must last longer than --timeout and --ttl")
 	q.network.heal()
 	k.progress("the arbiter was down as the work ended")
 

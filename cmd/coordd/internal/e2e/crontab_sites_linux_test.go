@@ -49,11 +49,11 @@ const removedJob = "# coordd: removed --drain 0\n2/6 * * * * * ./gate; ./work"
 
 // crontabSites runs one file at both sites of a cluster.
 type crontabSites struct {
-	*twoSites
+	*cluster
 	dir        string
 	daily      time.Time           // the next time of the schedule DAILY, long after the test
 	schedulers map[string]*process // by site
-	all        []*process          // including those that have ended
+	started    []*process          // including those that have ended
 }
 
 // workDone is one call of ./work.
@@ -70,7 +70,7 @@ func (c *crontabSites) startScheduler(site string) {
 	}
 	p := startProcess(c.t, soakRaceCommand(c.t, "cron", "--file", filepath.Join(c.dir, "crontab"), "--site", site,
 		"-o", "json", "--addr", strings.Join(addrs, ","), "--catch-up", "100"))
-	c.schedulers[site], c.all = p, append(c.all, p)
+	c.schedulers[site], c.started = p, append(c.started, p)
 	p.waitOutput("jobs: 12", changeTimeout)
 }
 
@@ -114,7 +114,7 @@ func (c *crontabSites) holder(job string) (site string) {
 func (c *crontabSites) open(job string) { noError(c.t, os.Remove(filepath.Join(c.dir, job+".gate"))) }
 
 func (c *crontabSites) output() (text string) {
-	for _, p := range c.all {
+	for _, p := range c.started {
 		text += p.out.String()
 	}
 	return text
@@ -180,8 +180,10 @@ func (c *crontabSites) checkTimes(job string, period time.Duration) {
 
 func TestCrontabRunsEachTimeOnceAtTwoSites(t *testing.T) {
 	integration(t, heavy)
-	c := &crontabSites{twoSites: newTwoSites(t, arbiterTable(t)), dir: t.TempDir(), schedulers: map[string]*process{}}
-	c.rebootstrapAfter, c.electionTimeout = time.Hour, time.Second // the surviving site stays in fallback mode
+	config := twoSites(t, arbiterTable(t))
+	config.electionTimeout = time.Second
+	config.rebootstrapAfter = time.Hour // the surviving site stays in fallback mode
+	c := &crontabSites{cluster: newCluster(t, config), dir: t.TempDir(), schedulers: map[string]*process{}}
 	c.write("work", `echo "$COORDD_RUN_KEY,$COORDD_SITE,$COORDD_RUN_PREVIOUS,$*" >> $COORDD_LEASE.work`)
 	c.write("gate", `printf $COORDD_SITE > $COORDD_LEASE.at; while [ -e $COORDD_LEASE.gate ]; do sleep 0.2; done`)
 	c.daily = time.Now().UTC().Add(6 * time.Hour).Truncate(time.Hour)
@@ -190,7 +192,8 @@ func TestCrontabRunsEachTimeOnceAtTwoSites(t *testing.T) {
 	for _, job := range []string{"edited", "removed", "deployed", "extra"} {
 		c.write(job+".gate", "")
 	}
-	c.startAll()
+	c.start(0, 1, 2, 3)
+	c.waitHealthy("bootstrap")
 	c.startScheduler("east")
 	c.startScheduler("west")
 

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -16,8 +15,8 @@ import (
 
 func TestDelegatedJobSurvivesPlannedRestart(t *testing.T) {
 	integration(t, light)
-	s, _ := startCluster(t)
-	s.waitAllReady()
+	s := startCluster(t, threeMembers())
+	s.waitReady()
 	const ttl = 3 * time.Second
 	dir := filepath.Join(t.TempDir(), "state")
 	stop := tempFile(t, "")
@@ -30,11 +29,10 @@ func TestDelegatedJobSurvivesPlannedRestart(t *testing.T) {
 		if owner == nil {
 			t.Fatal("@jobs has no delegate")
 		}
-		return slices.Index([]string{s.name(0), s.name(1), s.name(2)}, owner.Label)
+		return slices.Index(s.nodes, owner.Label)
 	}
 	old := delegate()
-	s.members[old].signal(syscall.SIGTERM)
-	if code := s.members[old].wait(10 * time.Second); code != 0 {
+	if code := s.stop(old, 10*time.Second); code != 0 {
 		t.Errorf("the delegate exited with code %d", code)
 	}
 	stopped := time.Now()
@@ -77,8 +75,8 @@ func TestDelegatedJobSurvivesPlannedRestart(t *testing.T) {
 
 func TestAcquireWithoutTTLTakesTheDomainsMaximum(t *testing.T) {
 	integration(t, light)
-	s := startStable(t, "--max-delegated-ttl", "4s")
-	s.waitAllReady()
+	s := startCluster(t, stableMembers("--max-delegated-ttl", "4s"))
+	s.waitReady()
 	leaseJSON[leasecmd.AcquiredView](s, "acquire", "@d/shell")
 	if got := leaseAt(t, s.url(0), "@d/shell").TtlMs; got != 4000 {
 		t.Errorf("lease acquire: got a TTL of %d ms, want 4000", got)
@@ -87,9 +85,9 @@ func TestAcquireWithoutTTLTakesTheDomainsMaximum(t *testing.T) {
 		t.Errorf("HTTP: got a TTL of %d ms, want 4000", got)
 	}
 	// With the limits for a TTL of 20 s, the supervisor would stop the command.
-	if got := command(t, "run", "@d/run", "--addr", s.all(), "--", "sleep", "2"); got.code != 0 {
+	if got := s.command("run", "@d/run", "--", "sleep", "2"); got.code != 0 {
 		t.Errorf("run: got %+v", got)
 	}
-	wantFailure(t, command(t, "run", "@d/run", "--ttl", "20s", "--addr", s.all(), "--", "true"),
+	wantFailure(t, s.command("run", "@d/run", "--ttl", "20s", "--", "true"),
 		cli.ExitUsage, "--max-delegated-ttl")
 }

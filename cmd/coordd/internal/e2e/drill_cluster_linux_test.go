@@ -9,35 +9,32 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/drillcmd"
-	"github.com/coordd/coordd/internal/testing/ports"
 )
 
 // startStaging starts an in-memory cluster of three, with --enable-drills on the named members.
-func startStaging(t *testing.T, drilled ...string) (addrs []string, members []*process) {
+func startStaging(t *testing.T, drilled ...string) *cluster {
 	t.Helper()
 	at, _ := emptyTable(t, quickSettings...)
-	port := freePorts(t, 3)
-	for i, name := range []string{"n1", "n2", "n3"} {
-		addrs = append(addrs, ports.Loopback(port+i*portStep))
-		line := at.flags("serve", "--name", name, "--listen", addrs[i],
-			"--rebootstrap-after", testRebootstrap.String(), "--election-timeout", testElection.String())
-		for _, d := range drilled {
-			if d == name {
-				line = append(line, "--enable-drills")
-			}
-		}
-		members = append(members, startProcess(t, soakRaceCommand(t, line...)))
+	config := clusterConfig{
+		size: 3, arbiter: at, electionTimeout: testElection, rebootstrapAfter: testRebootstrap,
+		memberFlags: map[string][]string{}, program: soakRaceCommand,
 	}
-	waitAllServing(t, addrs)
-	return addrs, members
+	for _, name := range drilled {
+		config.memberFlags[name] = []string{"--enable-drills"}
+	}
+
+	c := startCluster(t, config)
+	waitAllServing(c)
+	return c
 }
 
-// waitAllServing waits until every address reports a serving cluster with three voters.
-func waitAllServing(t *testing.T, addrs []string) {
-	t.Helper()
-	for _, addr := range addrs {
-		eventually(t, changeTimeout, addr+" reports a serving cluster with three voters", func() bool {
-			view, ok := clusterStatus(t, addr)
+// waitAllServing waits until coordd status reports a serving cluster with three voters at every
+// address.
+func waitAllServing(c *cluster) {
+	c.t.Helper()
+	for i, addr := range c.addrs {
+		eventually(c.t, changeTimeout, c.name(i)+" reports a serving cluster with three voters", func() bool {
+			view, ok := clusterStatus(c.t, addr)
 			return ok && voters(view) == 3
 		})
 	}
@@ -72,22 +69,21 @@ func TestEnableDrillsNeedsTLS(t *testing.T) {
 
 func TestStagingClusterRecoversFromDrills(t *testing.T) {
 	integration(t, heavy)
-	addrs, members := startStaging(t, "n1", "n2", "n3")
-	if text := command(t, "status", "--addr", addrs[0]); !strings.Contains(text.stdout, "DRILLS") ||
-		!strings.Contains(members[0].out.String(), "DRILLS: coordd drill can") {
+	c := startStaging(t, "n1", "n2", "n3")
+	if text := command(t, "status", "--addr", c.addrs[0]); !strings.Contains(text.stdout, "DRILLS") ||
+		!strings.Contains(c.members[0].out.String(), "DRILLS: coordd drill can") {
 		t.Errorf("got %+v, want a warning that drills are enabled", text)
 	}
-	view, got := runDrills(t, addrs[0], "leader-killed", "arbiter-out", "partition-arbiter-majority", "planned")
+	view, got := runDrills(t, c.addrs[0], "leader-killed", "arbiter-out", "partition-arbiter-majority", "planned")
 	if got.code != 0 || !view.OK || len(view.Drills) != 4 || view.Skipped != nil {
 		t.Errorf("got code %d and %q, want all drills to pass", got.code, got.stderr)
 	}
 	for _, s := range view.Drills {
 		checkDrill(t, s)
 	}
-	waitAllServing(t, addrs)
-	for _, m := range members {
-		m.signal(syscall.SIGTERM)
-		if got := m.wait(15 * time.Second); got != 0 {
+	waitAllServing(c)
+	for i, m := range c.members {
+		if got := c.stop(i, 15*time.Second); got != 0 {
 			t.Errorf("%v: got code %d after a SIGTERM, want 0", m.args, got)
 		}
 	}
@@ -95,17 +91,17 @@ func TestStagingClusterRecoversFromDrills(t *testing.T) {
 
 func TestStagingDrillNeedsAllMembers(t *testing.T) {
 	integration(t, light)
-	addrs, members := startStaging(t, "n1", "n2")
-	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != cli.ExitUsage ||
-		!strings.Contains(got.stderr, "n3 at "+addrs[2]) || !strings.Contains(got.stderr, "--enable-drills") {
+	c := startStaging(t, "n1", "n2")
+	if _, got := runDrills(t, c.addrs[0], "arbiter-out"); got.code != cli.ExitUsage ||
+		!strings.Contains(got.stderr, "n3 at "+c.addrs[2]) || !strings.Contains(got.stderr, "--enable-drills") {
 		t.Errorf("got %+v, want code %d because n3 has drills disabled", got, cli.ExitUsage)
 	}
-	members[2].signal(syscall.SIGKILL)
-	if _, got := runDrills(t, addrs[0], "arbiter-out"); got.code != cli.ExitUnavailable ||
-		!strings.Contains(got.stderr, "n3 at "+addrs[2]) {
+	c.kill(2)
+	if _, got := runDrills(t, c.addrs[0], "arbiter-out"); got.code != cli.ExitUnavailable ||
+		!strings.Contains(got.stderr, "n3 at "+c.addrs[2]) {
 		t.Errorf("got %+v, want code %d because n3 is down", got, cli.ExitUnavailable)
 	}
-	for _, m := range members[:2] {
+	for _, m := range c.members[:2] {
 		if text := m.out.String(); strings.Contains(text, "DRILL: ") {
 			t.Errorf("a fault was injected:\n%s", text)
 		}
@@ -114,23 +110,23 @@ func TestStagingDrillNeedsAllMembers(t *testing.T) {
 
 func TestFaultsExpireWhenDrillIsKilled(t *testing.T) {
 	integration(t, light)
-	addrs, members := startStaging(t, "n1", "n2", "n3")
+	c := startStaging(t, "n1", "n2", "n3")
 	for _, name := range []string{"quorum-lost", "clock-drift"} {
-		if _, got := runDrills(t, addrs[0], name); got.code != cli.ExitUsage ||
+		if _, got := runDrills(t, c.addrs[0], name); got.code != cli.ExitUsage ||
 			!strings.Contains(got.stderr, "drill "+name+" cannot run on this cluster: ") {
 			t.Errorf("got %+v, want code %d and the reason", got, cli.ExitUsage)
 		}
 	}
-	drill := startProcess(t, soakRaceCommand(t, "drill", "run", "partition-arbiter-minority", "--cluster", addrs[0],
+	drill := startProcess(t, soakRaceCommand(t, "drill", "run", "partition-arbiter-minority", "--cluster", c.addrs[0],
 		"--seed", "1"))
-	for _, m := range members {
+	for _, m := range c.members {
 		m.waitOutput("DRILL: faults", 30*time.Second)
 	}
 	drill.signal(syscall.SIGKILL)
-	for _, m := range members {
+	for _, m := range c.members {
 		m.waitOutput("DRILL: faults expired", 40*time.Second)
 	}
-	waitAllServing(t, addrs)
+	waitAllServing(c)
 }
 
 func TestCloudLostOnStaging(t *testing.T) {
@@ -140,15 +136,15 @@ func TestCloudLostOnStaging(t *testing.T) {
 	for _, site := range []string{"a", "b", "c"} {
 		stores = append(stores, "--arbiter", at.url()+"&prefix="+site+"&site="+site)
 	}
-	id, port := initArbiter(t, binary(t), append(stores, quickSettings...)...), freePorts(t, 4)
-	for i, name := range []string{"a1", "a2", "b1", "b2"} {
-		startProcess(t, soakRaceCommand(t, append([]string{
-			"serve", "--name", name, "--site", name[:1], "--listen", ports.Loopback(port + i*portStep),
-			"--rebootstrap-after", testRebootstrap.String(), "--election-timeout", testElection.String(),
-			"--enable-drills", "--arbiter-id", id,
-		}, stores...)...))
-	}
-	addr := ports.Loopback(port)
+	id := initArbiter(t, binary(t), append(stores, quickSettings...)...)
+	c := newCluster(t, clusterConfig{
+		size: 4, nodes: []string{"a1", "a2", "b1", "b2"}, sites: []string{"a", "a", "b", "b"},
+		stores: append(stores, "--arbiter-id", id), electionTimeout: testElection, rebootstrapAfter: testRebootstrap,
+		flags: []string{"--enable-drills"}, program: soakRaceCommand,
+	})
+	c.start(0, 1, 2, 3)
+
+	addr := c.addrs[0]
 	eventually(t, changeTimeout, "four voters have drills enabled", func() bool {
 		view, ok := clusterStatus(t, addr)
 		return ok && voters(view) == 4 &&

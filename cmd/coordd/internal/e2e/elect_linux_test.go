@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -21,24 +20,13 @@ import (
 // candidate fails, a successor takes over and the writes never interleave.
 func TestElectedCommandsNeverOverlap(t *testing.T) {
 	integration(t, light)
-	s := newTestCluster(t)
-	for i := range s.members {
-		s.start(i)
-	}
-	s.ready(30 * time.Second)
+	s := startCluster(t, threeMembers())
 	e := newElection(t, s.all(), 3)
 	first := e.waitElected("the first is elected", 0)
 
-	leader := slices.Index(s.addrs, s.ready(30*time.Second).LeaderAddress)
-	if leader < 0 {
-		t.Fatal("the leader is not a member")
-	}
-	s.members[leader].signal(unix.SIGKILL)
-	s.members[leader].wait(20 * time.Second)
-	eventually(t, 30*time.Second, "another member leads", func() bool {
-		view, ok := clusterStatus(t, s.all())
-		return ok && view.LeaderAddress != s.addrs[leader]
-	})
+	leader, _ := s.waitHealthy("a command runs")
+	s.kill(leader)
+	s.waitLeader("another member leads", leader)
 	s.start(leader)
 	second := e.waitElected("a command runs after the Raft leader was killed", 0)
 	t.Logf("token %v before the Raft leader was killed, %v after", first.token, second.token)
@@ -59,17 +47,12 @@ func TestElectedCommandsNeverOverlap(t *testing.T) {
 			strings.Contains(stopped.stderr.String(), "; campaigning again in 1s\n")
 	})
 
-	for _, m := range s.members {
-		m.signal(unix.SIGKILL)
-		m.wait(20 * time.Second)
-	}
+	s.kill(0, 1, 2)
 	eventually(t, 60*time.Second, "the candidate loses the lease and retries beyond --timeout", func() bool {
 		_, since, lost := strings.Cut(e.candidates[fourth.by].stderr.String(), "lease lost or not renewed in time")
 		return lost && strings.Contains(since, "; retrying\n")
 	})
-	for i := range s.members {
-		s.start(i)
-	}
+	s.start(0, 1, 2)
 	fifth := e.waitElected("a command runs when the cluster is back", fourth.token)
 
 	e.candidates[fifth.by].signal(unix.SIGKILL)

@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -48,7 +47,8 @@ func TestFenceCheckUsage(t *testing.T) {
 // The checks go through a follower, across a release, a leader change and a loss of quorum.
 func TestFenceCheckTracksTokenState(t *testing.T) {
 	integration(t, light)
-	s, leader := startCluster(t)
+	s := startCluster(t, threeMembers())
+	leader, _ := s.waitLeader("a member leads")
 	follower, third := (leader+1)%3, (leader+2)%3
 	check := func(code int, token, wantText string, more ...string) {
 		t.Helper()
@@ -74,13 +74,11 @@ func TestFenceCheckTracksTokenState(t *testing.T) {
 	second := leaseJSON[leasecmd.AcquiredView](s, "acquire", "guarded", "--ttl", "5m")
 	check(cli.ExitLost, first.Token.String(), "is superseded (released); the newest known is "+second.Token.String())
 
-	s.members[leader].signal(syscall.SIGKILL)
-	s.members[leader].wait(5 * time.Second)
+	s.kill(leader)
 	check(0, second.Token.String(), "is current", "--timeout", "30s")
 	check(cli.ExitLost, first.Token.String(), `"newest": "`+second.Token.String()+`"`, "-o", "json", "--timeout", "30s")
 
-	s.members[third].signal(syscall.SIGKILL)
-	s.members[third].wait(5 * time.Second)
+	s.kill(third)
 	startTime := time.Now()
 	check(cli.ExitUnavailable, second.Token.String(), "gave up after 2s (--timeout)", "--timeout", "2s")
 	check(cli.ExitUnavailable, tokens.Max.String(), "gave up after 1s (--timeout)", "--timeout", "1s")

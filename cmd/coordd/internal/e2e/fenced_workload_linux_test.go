@@ -64,7 +64,7 @@ type fencedWorkload struct {
 	longLivedHolder *longLivedHolder
 }
 
-func startFencedWorkload(q *twoSites) *fencedWorkload {
+func startFencedWorkload(q *cluster) *fencedWorkload {
 	t := q.t
 	t.Helper()
 	seed := rand.Uint64()
@@ -94,7 +94,7 @@ func startFencedWorkload(q *twoSites) *fencedWorkload {
 // each connection, so many reconnecting clients would starve the traffic between nodes.
 type directNetwork struct {
 	transport.Network
-	cluster *twoSites
+	cluster *cluster
 }
 
 func (d directNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
@@ -206,10 +206,8 @@ func (b *fencedWorkload) waitGrants(what string) {
 	eventually(b.t, changeTimeout, what, func() bool { return b.workload.grants.Load() > before+some })
 }
 
-func (b *fencedWorkload) runFor(d time.Duration) { cli.Sleep(b.t.Context(), d) }
-
 // finish stops the clients and checks the long-lived lease and the history.
-func (b *fencedWorkload) finish(q *twoSites) {
+func (b *fencedWorkload) finish(q *cluster) {
 	t := b.t
 	t.Helper()
 	b.end()

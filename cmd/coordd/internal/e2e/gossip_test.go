@@ -7,13 +7,11 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/admincmd"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	"github.com/coordd/coordd/internal/testing/ports"
 )
 
 // gossipKey writes a key to a file and returns its name.
@@ -82,14 +80,14 @@ func TestGossipFlags(t *testing.T) {
 
 func TestGossipKeyRotationPersists(t *testing.T) {
 	integration(t, light)
-	data, ring := filepath.Join(t.TempDir(), "data"), gossipKey(t, "keys", 1)
-	port := freePorts(t, 1)
-	line := []string{
-		"serve", "--name", "n1", "--data-dir", data, "--listen", ports.Loopback(port), "--bootstrap",
-		"--gossip", "127.0.0.1:0", "--gossip-keyring", ring,
-	}
-	m := launch(t, line...)
-	m.waitOutput("gossip started", 20*time.Second)
+	ring := gossipKey(t, "keys", 1)
+	config := oneMember(t)
+	config.flags = []string{"--gossip", "127.0.0.1:0", "--gossip-keyring", ring}
+	c := newCluster(t, config)
+	c.start(0)
+	c.members[0].waitOutput("gossip started", 20*time.Second)
+
+	data := c.data(0)
 	key := func(args ...string) (keys []string) {
 		t.Helper()
 		got := command(t, append(append([]string{"gossip", "key"}, args...), "--data-dir", data, "-o", "json")...)
@@ -117,12 +115,10 @@ func TestGossipKeyRotationPersists(t *testing.T) {
 	if left := key("remove", old[0]); len(left) != 1 || left[0] != both[1] {
 		t.Errorf("got keys %v, want only %s", left, both[1])
 	}
-	m.signal(syscall.SIGTERM)
-	if got := m.wait(10 * time.Second); got != 0 {
+	if got := c.restart(0, 10*time.Second); got != 0 { // the new process reads the updated keyring
 		t.Errorf("got code %d, want 0", got)
 	}
-	m = launch(t, line...) // reads the updated keyring
-	m.waitOutput("gossip started", 20*time.Second)
+	c.members[0].waitOutput("gossip started", 20*time.Second)
 	if now := key("list"); len(now) != 1 || now[0] != both[1] {
 		t.Errorf("after a restart: got keys %v, want only %s", now, both[1])
 	}
@@ -130,9 +126,8 @@ func TestGossipKeyRotationPersists(t *testing.T) {
 
 func TestGossipKeyNeedsKeyring(t *testing.T) {
 	integration(t, light)
-	data := filepath.Join(t.TempDir(), "data")
-	m := launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", ports.Loopback(freePorts(t, 1)),
-		"--bootstrap")
-	m.waitOutput("serving", 20*time.Second)
-	wantFailure(t, command(t, "gossip", "key", "list", "--data-dir", data), cli.ExitUsage, "keyring")
+	c := newCluster(t, oneMember(t))
+	c.start(0)
+	c.members[0].waitOutput("serving", 20*time.Second)
+	wantFailure(t, command(t, "gossip", "key", "list", "--data-dir", c.data(0)), cli.ExitUsage, "keyring")
 }

@@ -31,9 +31,9 @@ const longTTLMS = 300_000
 // Clients are killed in every phase of an acquire, at the leader and at followers.
 func TestHTTPDisconnectLeavesNoOrphans(t *testing.T) {
 	integration(t, heavy)
-	s := startStable(t)
+	s := startCluster(t, stableMembers())
 	h := &disconnects{
-		t: t, addrs: s.addrs, urls: urlsLeaderFirst(t, s.addrs), random: rand.New(rand.NewPCG(randomSeed(t), 1)),
+		t: t, addrs: s.addrs, urls: urlsLeaderFirst(s), random: rand.New(rand.NewPCG(randomSeed(t), 1)),
 	}
 	conn, err := transport.Dial(transport.DialConfig{Addrs: s.addrs})
 	if err != nil {

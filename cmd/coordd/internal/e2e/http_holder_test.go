@@ -43,22 +43,18 @@ func TestHTTPGuideHolder(t *testing.T) {
 	gatewaytest.RequireTools(t, "node")
 	integration(t, light)
 	program := writeHolder(t, holderProgram)
-	s := newTestCluster(t)
-	s.flags = arbiterTable(t, quickSettings...).flags()
-	for i := range s.members {
-		s.start(i)
-	}
-	s.ready(30 * time.Second)
+	s := startCluster(t, clusterConfig{
+		size: 3, arbiter: arbiterTable(t, quickSettings...), waitTimeout: 30 * time.Second,
+	})
 	holder := startProcess(t, commandOf(t, "node", program, s.url(0), s.url(1), s.url(2)))
 	holder.waitOutput("HELD\nholding", 20*time.Second)
 
 	// With one of three members left, the holder must get past the silent ones and reclaim its lease.
-	s.members[0].signal(syscall.SIGSTOP)
-	s.members[1].signal(syscall.SIGSTOP)
+	s.pause(0, 1)
 	holder.signal(syscall.SIGUSR2)
 	holder.waitOutput("outlasted", 20*time.Second)
 
-	s.members[2].signal(syscall.SIGSTOP)
+	s.pause(2)
 	if code := holder.wait(12 * time.Second); code == 0 || !strings.Contains(holder.out.String(), "lease js was lost") {
 		t.Errorf("got exit code %d, want the loss of the lease", code)
 	}

@@ -14,67 +14,18 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// startHTTP starts member i with a limit of one waiter per name.
-func (s *testCluster) startHTTP(i int) {
-	s.t.Helper()
-	s.members[i] = launch(s.t, append(s.args(i), "--max-waiters-per-name", "1", "--election-timeout", "1s")...)
-}
-
-// waitAllReady waits until all members vote and pass /readyz.
-func (s *testCluster) waitAllReady() {
-	s.t.Helper()
-	s.ready(30 * time.Second)
-	eventually(s.t, 30*time.Second, "every member is ready", func() bool {
-		for i := range s.members {
-			if curl(s.t, s.url(i)+"/readyz").status != 200 {
-				return false
-			}
-		}
-		return true
-	})
-}
-
-func (s *testCluster) url(i int) string { return httpURL(s.addrs[i]) }
-
-// waitLeader waits for a leader other than the excluded members.
-func (s *testCluster) waitLeader(except ...int) (leader int) {
-	s.t.Helper()
-	eventually(s.t, 30*time.Second, "a member leads", func() bool {
-		for i := range s.members {
-			if slices.Contains(except, i) {
-				continue
-			}
-			if a := curl(s.t, s.url(i)+"/v1/status"); a.status == 200 {
-				r := new(coorddv1.StatusResponse)
-				if a.into(r); r.Cluster.Serving {
-					leader = i
-					return true
-				}
-			}
-		}
-		return false
-	})
-	return leader
-}
-
-func (s *testCluster) signalOthers(sig syscall.Signal, except int) {
-	s.t.Helper()
-	for i, m := range s.members {
-		if i != except {
-			m.signal(sig)
-		}
-	}
-}
-
 func TestHTTPErrorsDuringOutages(t *testing.T) {
 	integration(t, light)
-	s := newTestCluster(t)
-	s.startHTTP(0)
+	config := threeMembers()
+	config.electionTimeout = time.Second
+	config.flags = []string{"--max-waiters-per-name", "1"}
+	s := newCluster(t, config)
+	s.start(0)
 	s.members[0].waitOutput("waiting to bootstrap a cluster", 20*time.Second)
 	testWithoutCluster(t, s.url(0))
-	s.startHTTP(1)
-	s.startHTTP(2)
-	s.waitAllReady()
+	s.start(1, 2)
+	s.waitHealthy("bootstrap")
+	s.waitReady()
 	t.Run("exhausted", func(t *testing.T) { testHTTPExhausted(t, s) })
 	t.Run("election", func(t *testing.T) { testHTTPElection(t, s) })
 	t.Run("leader stopped", func(t *testing.T) { testHTTPLeaderStopped(t, s) })
@@ -126,7 +77,7 @@ func testWithoutCluster(t *testing.T, url string) {
 	post(t, url+"/v1/acquire", fields{"name": ""}).wantError(400, "INVALID") // validation comes first
 }
 
-func testHTTPExhausted(t *testing.T, s *testCluster) {
+func testHTTPExhausted(t *testing.T, s *cluster) {
 	g := mustAcquire(t, s.url(0), fields{"name": "exhausted"})
 	waiting := make(chan response, 1)
 	go func() {
@@ -144,11 +95,10 @@ func testHTTPExhausted(t *testing.T, s *testCluster) {
 }
 
 // During an election /healthz passes, and /readyz reports why it fails.
-func testHTTPElection(t *testing.T, s *testCluster) {
-	leader := s.waitLeader()
+func testHTTPElection(t *testing.T, s *cluster) {
+	leader, _ := s.waitLeader("a member leads")
 	g := mustAcquire(t, s.url(leader), fields{"name": "election"})
-	s.members[leader].signal(syscall.SIGKILL)
-	s.members[leader].wait(20 * time.Second)
+	s.kill(leader)
 	counts := map[string]int{}
 	for i := range s.members {
 		if i == leader {
@@ -176,15 +126,16 @@ func testHTTPElection(t *testing.T, s *testCluster) {
 		})
 	}
 	t.Logf("/readyz during the election: %v", counts)
-	s.startHTTP(leader)
-	s.waitAllReady()
+	s.start(leader)
+	s.waitHealthy("all members are back")
+	s.waitReady()
 	post(t, s.url(leader)+"/v1/release", holderFields(g)).ok()
 }
 
 // The leader is suspended while a client waits at a follower. The outcome is unknown, and a retry
 // gets the lease.
-func testHTTPLeaderStopped(t *testing.T, s *testCluster) {
-	leader := s.waitLeader()
+func testHTTPLeaderStopped(t *testing.T, s *cluster) {
+	leader, _ := s.waitLeader("a member leads")
 	follower := (leader + 1) % 3
 	g := mustAcquire(t, s.url(leader), fields{"name": "stopped"})
 	req := fields{
@@ -194,9 +145,9 @@ func testHTTPLeaderStopped(t *testing.T, s *testCluster) {
 	waiting := make(chan response, 1)
 	go func() { waiting <- post(t, s.url(follower)+"/v1/acquire", req) }()
 	eventually(t, 20*time.Second, "it waits", func() bool { return len(queueAt(t, s.url(leader), "stopped")) == 1 })
-	s.members[leader].signal(syscall.SIGSTOP)
+	s.pause(leader)
 	(<-waiting).wantError(504, "UNKNOWN_OUTCOME")
-	s.waitLeader(leader)
+	s.waitLeader("another member leads", leader)
 	eventually(t, 20*time.Second, "the lease is released at the next leader", func() bool {
 		a := post(t, s.url(follower)+"/v1/release", holderFields(g))
 		return a.status == 200 || a.status == 404
@@ -206,15 +157,16 @@ func testHTTPLeaderStopped(t *testing.T, s *testCluster) {
 	if successor.Token <= g.Token || successor.Attempt != req["attempt"] {
 		t.Errorf("got %v, want a later token than %d under the same attempt", successor, g.Token)
 	}
-	s.members[leader].signal(syscall.SIGCONT)
-	s.waitAllReady()
+	s.resume(leader)
+	s.waitHealthy("all members are back")
+	s.waitReady()
 	post(t, s.url(follower)+"/v1/release", holderFields(successor)).ok()
 }
 
 // Without a quorum, the first proposal has an unknown outcome, those queued behind it have no
 // effect, and later requests are rejected. After recovery, no node-generated attempt holds a lease.
-func testHTTPNoMajority(t *testing.T, s *testCluster) {
-	leader := s.waitLeader()
+func testHTTPNoMajority(t *testing.T, s *cluster) {
+	leader, _ := s.waitLeader("a member leads")
 	url := s.url(leader)
 	g := mustAcquire(t, url, fields{"name": "majority"})
 	generated := fields{"name": "majority/generated", "ttl_ms": 5000} // short, in case the node gives up withdrawing it
@@ -222,7 +174,7 @@ func testHTTPNoMajority(t *testing.T, s *testCluster) {
 		"name": "majority/mine", "session": leases.NewID().String(), "attempt": leases.NewID().String(),
 		"ttl_ms": 300_000,
 	}
-	s.signalOthers(syscall.SIGSTOP, leader)
+	s.pause(s.except(leader)...)
 	responses := make([]response, 3)
 	var all sync.WaitGroup
 	all.Go(func() { responses[0] = post(t, url+"/v1/acquire", generated) })
@@ -253,8 +205,9 @@ func testHTTPNoMajority(t *testing.T, s *testCluster) {
 	})
 	wantAllUnavailable(t, url, "NO_QUORUM")
 
-	s.signalOthers(syscall.SIGCONT, leader)
-	s.waitAllReady()
+	s.resume(s.except(leader)...)
+	s.waitHealthy("all members are back")
+	s.waitReady()
 	eventually(t, 20*time.Second, "the node-generated attempt holds no lease", func() bool {
 		return !leaseAt(t, url, "majority/generated").Held
 	})
@@ -272,8 +225,8 @@ func testHTTPNoMajority(t *testing.T, s *testCluster) {
 }
 
 // A member that shuts down fails its waiters and watches, so that they can move to another.
-func testHTTPClosing(t *testing.T, s *testCluster) {
-	leader := s.waitLeader()
+func testHTTPClosing(t *testing.T, s *cluster) {
+	leader, _ := s.waitLeader("a member leads")
 	ending := (leader + 1) % 3
 	g := mustAcquire(t, s.url(leader), fields{"name": "closing"})
 	waiting := make(chan response, 1)

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"net"
-	"net/netip"
 	"os/exec"
 	"regexp"
 	"slices"
@@ -184,11 +183,6 @@ func queueAt(t *testing.T, url, name string) []*coorddv1.Waiter {
 	return r.Waiters
 }
 
-// httpURL returns the HTTP URL of the member that listens on addr.
-func httpURL(addr string) string {
-	return "http://" + ports.Loopback(int(netip.MustParseAddrPort(addr).Port())+1)
-}
-
 // startDevHTTP starts coordd dev and returns its members' URLs.
 func startDevHTTP(t *testing.T) (dev *process, urls []string) {
 	t.Helper()
@@ -202,38 +196,15 @@ func startDevHTTP(t *testing.T) (dev *process, urls []string) {
 }
 
 // urlsLeaderFirst waits for a leader and returns the members' URLs.
-func urlsLeaderFirst(t *testing.T, addrs []string) (urls []string) {
-	t.Helper()
-	r := new(coorddv1.StatusResponse)
-	eventually(t, 30*time.Second, "a member leads", func() bool {
-		for _, addr := range addrs {
-			if a := curl(t, httpURL(addr)+"/v1/status"); a.status == 200 {
-				if a.into(r); r.Cluster.Serving {
-					return true
-				}
-			}
-		}
-		return false
-	})
-	for _, addr := range addrs {
-		if addr == r.Cluster.LeaderAddress {
-			urls = slices.Insert(urls, 0, httpURL(addr))
-			continue
-		}
-		urls = append(urls, httpURL(addr))
+func urlsLeaderFirst(s *cluster) []string {
+	s.t.Helper()
+	leader, _ := s.waitLeader("a member leads")
+
+	urls := []string{s.url(leader)}
+	for _, i := range s.except(leader) {
+		urls = append(urls, s.url(i))
 	}
 	return urls
-}
-
-// startStable starts three members with an election timeout that tolerates a loaded machine.
-func startStable(t *testing.T, flags ...string) *testCluster {
-	t.Helper()
-	s := newTestCluster(t)
-	for i := range s.members {
-		s.members[i] = launch(t, slices.Concat(s.args(i), []string{"--election-timeout", "2s"}, flags)...)
-	}
-	s.ready(60 * time.Second)
-	return s
 }
 
 func TestHTTPManual(t *testing.T) {
@@ -245,12 +216,12 @@ func TestHTTPManual(t *testing.T) {
 
 func TestHTTPWorksOnEveryMember(t *testing.T) {
 	tier.Require(t, tier.Integration) // not parallel: its load would starve the proxies in this process
-	s := startStable(t)
-	urls := urlsLeaderFirst(t, s.addrs)
+	s := startCluster(t, stableMembers())
+	urls := urlsLeaderFirst(s)
 	t.Run("errors", func(t *testing.T) { testHTTPErrors(t, urls) })
 	t.Run("any member", func(t *testing.T) { testHTTPAnyMember(t, urls) })
 	t.Run("missed", func(t *testing.T) { testHTTPMissed(t, s.addrs) })
-	t.Run("metrics", func(t *testing.T) { testHTTPMetrics(t, s.addrs) })
+	t.Run("metrics", func(t *testing.T) { testHTTPMetrics(t, s) })
 }
 
 func testBannerCurl(t *testing.T, dev *process) {
@@ -510,7 +481,8 @@ func (s sums) total(name string) (sum float64) {
 	return sum
 }
 
-func testHTTPMetrics(t *testing.T, addrs []string) {
+func testHTTPMetrics(t *testing.T, s *cluster) {
+	addrs := s.addrs
 	loaded := make(chan struct{})
 	go func() {
 		defer close(loaded)
@@ -532,7 +504,7 @@ func testHTTPMetrics(t *testing.T, addrs []string) {
 		last = now
 	}
 
-	urls := urlsLeaderFirst(t, addrs)
+	urls := urlsLeaderFirst(s)
 	settled := func() (s sums) { // wait until all members have caught up
 		eventually(t, 20*time.Second, "no member has a lease", func() bool {
 			s = metrics(t, addrs)

@@ -21,10 +21,10 @@ import (
 type locks struct {
 	*locktabletest.Table
 	t       *testing.T
-	cluster *testCluster
+	cluster *cluster
 }
 
-func newLocks(t *testing.T, s *testCluster, name string) *locks {
+func newLocks(t *testing.T, s *cluster, name string) *locks {
 	t.Helper()
 	return &locks{locktabletest.New(t, dynamolocal.Endpoint(t), name, ""), t, s}
 }
@@ -217,11 +217,10 @@ func TestImportDynamoDBLocks(t *testing.T) {
 
 func TestImportIsRejectedInFallbackMode(t *testing.T) {
 	integration(t, light)
-	s := newTestCluster(t)
-	s.members, s.addrs = s.members[:1], s.addrs[:1]
-	s.flags = arbiterTable(t, quickSettings...).flags("--data-dir", s.data(0), "--election-timeout", "300ms")
-	s.start(0)
-	s.ready(30 * time.Second)
+	s := startCluster(t, clusterConfig{
+		size: 1, arbiter: arbiterTable(t, quickSettings...), dataDir: memoryDir(t), electionTimeout: testElection,
+		waitTimeout: 30 * time.Second,
+	})
 	l := newLocks(t, s, "locks")
 	l.setCounter(500 << 32)
 	failover := func(to string) {
@@ -238,7 +237,7 @@ func TestImportIsRejectedInFallbackMode(t *testing.T) {
 	}
 	l.wantTokensAbove(500 << 32)
 	var history admincmd.HistoryView
-	got := command(t, "authority", "history", "--addr", s.all(), "-o", "json")
+	got := s.command("authority", "history", "-o", "json")
 	if err := json.Unmarshal([]byte(got.stdout), &history); err != nil || history.Epoch != 501 ||
 		history.Changes[len(history.Changes)-1].Reason != "raised" {
 		t.Errorf("got %+v (%v), want a final raise to epoch 501", got, err)

@@ -18,13 +18,13 @@ import (
 )
 
 // lease runs a lease command against the cluster.
-func (s *testCluster) lease(args ...string) result {
+func (s *cluster) lease(args ...string) result {
 	s.t.Helper()
-	return command(s.t, append(append([]string{"lease"}, args...), "--addr", s.all())...)
+	return s.command(append([]string{"lease"}, args...)...)
 }
 
 // leaseJSON runs a lease command that must succeed, and decodes its output.
-func leaseJSON[T any](s *testCluster, args ...string) (view T) {
+func leaseJSON[T any](s *cluster, args ...string) (view T) {
 	s.t.Helper()
 	got := s.lease(append(args, "-o", "json")...)
 	if err := json.Unmarshal([]byte(got.stdout), &view); got.code != 0 || err != nil {
@@ -39,25 +39,16 @@ func holderArgs(v leasecmd.AcquiredView) []string {
 }
 
 // waiter starts an acquire and returns once it is queued.
-func (s *testCluster) waiter(name string, args ...string) *process {
+func (s *cluster) waiter(name string, args ...string) *process {
 	s.t.Helper()
-	m := launch(s.t, append([]string{"lease", "acquire", name, "--wait", "forever", "--addr", s.all()}, args...)...)
+	m := s.launch(append([]string{"lease", "acquire", name, "--wait", "forever"}, args...)...)
 	m.waitOutput(fmt.Sprintf("waiting for lease %q at position ", name), 20*time.Second)
 	return m
 }
 
-// startCluster starts three members and waits for a leader.
-func startCluster(t *testing.T) (s *testCluster, leader int) {
-	t.Helper()
-	s = newTestCluster(t)
-	for i := range s.members {
-		s.start(i)
-	}
-	return s, slices.Index(s.addrs, s.ready(30*time.Second).LeaderAddress)
-}
-
 func TestLeaseCommands(t *testing.T) {
-	s, leader := startCluster(t)
+	s := startCluster(t, threeMembers())
+	leader, _ := s.waitLeader("a member leads")
 	follower := (leader + 1) % 3
 	t.Run("in a script", func(t *testing.T) { testLeaseScript(t, s) })
 	t.Run("held", func(t *testing.T) { testLeaseHeld(t, s) })
@@ -70,7 +61,7 @@ func TestLeaseCommands(t *testing.T) {
 }
 
 // A shell script passes the session and token through the environment.
-func testLeaseScript(t *testing.T, s *testCluster) {
+func testLeaseScript(t *testing.T, s *cluster) {
 	sh := exec.Command("sh", "-c", `set -e
 vars=$("$coordd" lease acquire "it's mine" --ttl 30s --label backup -o shell)
 eval "$vars"
@@ -98,7 +89,7 @@ eval "$vars"
 	}
 }
 
-func testLeaseHeld(t *testing.T, s *testCluster) {
+func testLeaseHeld(t *testing.T, s *cluster) {
 	held := leaseJSON[leasecmd.AcquiredView](s, "acquire", "held", "--ttl", "1m", "--attributes", "v=1")
 	if held.TTLMS != 60000 || held.ValidMS <= 0 || held.ValidMS >= 60000 || held.Waited || held.AcquiredAt == nil {
 		t.Errorf("got %+v, want a lease that is valid for a minute at most", held)
@@ -124,7 +115,7 @@ func testLeaseHeld(t *testing.T, s *testCluster) {
 }
 
 // Repeating an acquire with the same --attempt returns the same lease.
-func testLeaseRepeat(t *testing.T, s *testCluster) {
+func testLeaseRepeat(t *testing.T, s *cluster) {
 	args := []string{"acquire", "repeat", "--session", leases.NewID().String(), "--attempt", leases.NewID().String()}
 	first := leaseJSON[leasecmd.AcquiredView](s, args...)
 	// from another parent process
@@ -142,7 +133,7 @@ func testLeaseRepeat(t *testing.T, s *testCluster) {
 	wantFailure(t, s.lease(append(args, "--ttl", (2*leases.DefaultTTL).String())...), cli.ExitUsage, "ttl")
 }
 
-func testLeaseTransfer(t *testing.T, s *testCluster) {
+func testLeaseTransfer(t *testing.T, s *cluster) {
 	held := leaseJSON[leasecmd.AcquiredView](s, "acquire", "transfer", "--ttl", "1m")
 	waiters := []*process{
 		s.waiter("transfer", "--label", "first"), s.waiter("transfer", "--label", "second", "-o", "json"),
@@ -185,7 +176,7 @@ func testLeaseTransfer(t *testing.T, s *testCluster) {
 }
 
 // An interrupted acquire leaves the queue.
-func testLeaseSignals(t *testing.T, s *testCluster) {
+func testLeaseSignals(t *testing.T, s *cluster) {
 	held := leaseJSON[leasecmd.AcquiredView](s, "acquire", "signals", "--ttl", "1m")
 	for _, sig := range []syscall.Signal{syscall.SIGTERM, syscall.SIGINT} {
 		m := s.waiter("signals")
@@ -210,7 +201,7 @@ func testLeaseSignals(t *testing.T, s *testCluster) {
 }
 
 // A lease that cannot be printed is withdrawn.
-func testLeaseNotPrinted(t *testing.T, s *testCluster) {
+func testLeaseNotPrinted(t *testing.T, s *cluster) {
 	r, w, err := os.Pipe()
 	if err != nil {
 		t.Fatal(err)
@@ -231,7 +222,7 @@ func testLeaseNotPrinted(t *testing.T, s *testCluster) {
 	}
 }
 
-func testLeaseList(t *testing.T, s *testCluster) {
+func testLeaseList(t *testing.T, s *cluster) {
 	for _, name := range []string{"list/b", "list/a", "list/c", "other"} {
 		leaseJSON[leasecmd.AcquiredView](s, "acquire", name, "--ttl", "5m")
 	}
@@ -267,7 +258,7 @@ func testLeaseList(t *testing.T, s *testCluster) {
 	}
 }
 
-func testLeaseBreak(t *testing.T, s *testCluster, by int) {
+func testLeaseBreak(t *testing.T, s *cluster, by int) {
 	held := leaseJSON[leasecmd.AcquiredView](s, "acquire", "break", "--ttl", "1m")
 	breaks := func(args ...string) result {
 		t.Helper()
@@ -300,7 +291,7 @@ func testLeaseBreak(t *testing.T, s *testCluster, by int) {
 	if state := leaseJSON[leasecmd.LeaseView](s, "get", "break"); state.Held || state.Last.Reason != "broken" {
 		t.Errorf("got %+v, want a free lease", state)
 	}
-	if got, want := command(t, "status", "break", "--addr", s.all()), s.lease("get", "break"); got != want ||
+	if got, want := s.command("status", "break"), s.lease("get", "break"); got != want ||
 		!strings.Contains(got.stdout, "broken") {
 		t.Errorf("status: got %+v, want the same as of lease get, %+v", got, want)
 	}
@@ -308,7 +299,8 @@ func testLeaseBreak(t *testing.T, s *testCluster, by int) {
 
 func TestWatchAndWaiterSurviveLeaderCrash(t *testing.T) {
 	integration(t, light)
-	s, leader := startCluster(t)
+	s := startCluster(t, threeMembers())
+	leader, _ := s.waitLeader("a member leads")
 	addrs := slices.Concat([]string{s.addrs[leader]}, slices.Delete(slices.Clone(s.addrs), leader, leader+1))
 	before := leaseJSON[leasecmd.AcquiredView](s, "acquire", "watch/before", "--ttl", "5m")
 	leaseJSON[leasecmd.AcquiredView](s, "acquire", "other", "--ttl", "5m")
@@ -319,8 +311,7 @@ func TestWatchAndWaiterSurviveLeaderCrash(t *testing.T) {
 	other := leaseJSON[leasecmd.AcquiredView](s, "acquire", "wait", "--ttl", "5m")
 	waiter := s.waiter("wait", "--label", "patient")
 	watch.waitOutput(first.Token.String(), 20*time.Second)
-	s.members[leader].signal(syscall.SIGKILL)
-	s.members[leader].wait(5 * time.Second)
+	s.kill(leader)
 	var got result
 	eventually(t, 30*time.Second, "the lease is released at another leader", func() bool {
 		got = s.lease(append([]string{"release"}, holderArgs(first)...)...)

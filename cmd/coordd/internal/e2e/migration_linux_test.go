@@ -81,11 +81,9 @@ type migration struct {
 }
 
 func newMigration(t *testing.T) *migration {
-	s := newTestCluster(t)
-	s.members, s.addrs = s.members[:1], s.addrs[:1]
-	s.flags = arbiterTable(t).flags("--data-dir", s.data(0))
-	s.start(0)
-	s.ready(time.Minute)
+	s := startCluster(t, clusterConfig{
+		size: 1, arbiter: arbiterTable(t), dataDir: memoryDir(t), waitTimeout: time.Minute,
+	})
 
 	setenv(t, "COORDD_ADDR", s.all())
 	setenv(t, "PATH", filepath.Dir(binary(t))+":"+os.Getenv("PATH"))
@@ -200,15 +198,6 @@ type migrationWorker struct {
 	token   uint64 // 0 until it has all its locks
 }
 
-func (w *migrationWorker) exited() bool {
-	select {
-	case <-w.process.ended:
-		return true
-	default:
-		return false
-	}
-}
-
 func (m *migration) exit(w *migrationWorker, code int) {
 	fmt.Fprintln(w.stdin, code)
 	if got := w.process.wait(time.Minute); got != code {
@@ -228,7 +217,7 @@ func (m *migration) start(v workerVersion) *migrationWorker {
 
 // advance takes the old lock once the script runs. It reports whether w has its locks or has exited.
 func (m *migration) advance(w *migrationWorker) bool {
-	if w.token != 0 || w.exited() {
+	if w.token != 0 || w.process.exited() {
 		return true
 	}
 	match := migrationToken.FindStringSubmatch(w.process.out.String())
@@ -256,7 +245,7 @@ func (m *migration) advance(w *migrationWorker) bool {
 func (m *migration) finish(w *migrationWorker) {
 	eventually(m.t, time.Minute, w.name+" starts or exits", func() bool { return m.advance(w) })
 	m.now = m.now.Add(2 * oldLockTTL)
-	if w.exited() {
+	if w.process.exited() {
 		return
 	}
 

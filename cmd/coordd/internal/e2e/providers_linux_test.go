@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -29,9 +28,10 @@ type provider struct {
 	url   string
 }
 
-// clouds is a deployment whose arbiter has a real store or an emulator at each provider.
+// clouds runs a billing job on a deployment whose arbiter has a real store or an emulator at each
+// provider.
 type clouds struct {
-	*deployment
+	*cluster
 	providers []provider // east has DynamoDB, west has Blob Storage, and the third has PostgreSQL
 	table     string     // the name of each store's table or container
 	billed    string     // a file with a line for each run of the billing job
@@ -40,7 +40,7 @@ type clouds struct {
 func startClouds(t *testing.T, stores int) *clouds {
 	t.Helper()
 	c := &clouds{
-		deployment: newDeployment(t, table{}), billed: filepath.Join(t.TempDir(), "billed"),
+		cluster: newCluster(t, deployment(t, table{})), billed: filepath.Join(t.TempDir(), "billed"),
 		table: fmt.Sprint("arbiter", time.Now().UnixNano()),
 	}
 	through := func(site, server string) string {
@@ -79,15 +79,16 @@ func (c *clouds) arbiterCommand(args ...string) {
 	}
 }
 
-func (c *clouds) status(nodes []string) result {
-	return command(c.t, append([]string{"status", "--addr", c.addrsOf(nodes)}, c.client.flags()...)...)
+// verdict runs coordd status at the named members.
+func (c *clouds) verdict(nodes []string) result {
+	return command(c.t, c.clientArgs(nodes, "status")...)
 }
 
 // waitRedundant waits until all members vote, and status reports no failed store.
 func (c *clouds) waitRedundant() {
 	c.t.Helper()
 	c.waitHealthy("all providers are up")
-	eventually(c.t, changeTimeout, "the cluster is healthy", func() bool { return c.status(c.nodes).code == 0 })
+	eventually(c.t, changeTimeout, "the cluster is healthy", func() bool { return c.verdict(c.nodes).code == 0 })
 }
 
 // cutOff silently drops all traffic between a provider and the rest of the world, including the test's clients.
@@ -102,7 +103,7 @@ func (c *clouds) cutOff(p provider) {
 // bill runs the billing job for a date, checks that it has then run exactly once, and returns its token.
 func (c *clouds) bill(nodes []string, date string) (token uint64) {
 	c.t.Helper()
-	args := c.run(nodes, `echo "$COORDD_RUN_KEY $COORDD_FENCING_TOKEN" >>`+c.billed, "--once", date, "--wait", "1m")
+	args := c.jobArgs(nodes, `echo "$COORDD_RUN_KEY $COORDD_FENCING_TOKEN" >>`+c.billed, "--once", date, "--wait", "1m")
 	args[1] = "billing"
 	got := command(c.t, args...)
 	runs, _ := os.ReadFile(c.billed)
@@ -128,7 +129,7 @@ func (l providerLoss) test(t *testing.T) {
 		return slices.Contains(lost.nodes, name)
 	})
 	nodes := slices.Concat(lost.nodes, others)
-	if got := c.status(nodes); !strings.Contains(got.stdout, "loss of east") ||
+	if got := c.verdict(nodes); !strings.Contains(got.stdout, "loss of east") ||
 		strings.Contains(got.stdout, "does not survive") {
 		t.Errorf("got status:\n%swant every loss to be survived", got.stdout)
 	}
@@ -137,13 +138,13 @@ func (l providerLoss) test(t *testing.T) {
 
 	fault := time.Now()
 	if c.cutOff(lost); l.killed {
-		c.killSite(lost.nodes)
+		c.kill(c.indexes(lost.nodes)...)
 	}
 	c.wantGrant(nodes, fault)
 	c.bill(nodes, "monday")
 	c.bill(nodes, "tuesday")
 	c.wantRunning(jobs, fault.Add(leases.DefaultTTL))
-	if got := c.status(others); got.code != cli.ExitDegraded || !strings.Contains(got.stdout, c.table) {
+	if got := c.verdict(others); got.code != cli.ExitDegraded || !strings.Contains(got.stdout, c.table) {
 		t.Errorf("got %+v, want a degraded cluster that names the store", got)
 	}
 
@@ -158,7 +159,7 @@ func (l providerLoss) test(t *testing.T) {
 		}
 	}
 	if c.network.heal(); l.killed {
-		c.start(slices.Index(c.nodes, lost.nodes[0]), slices.Index(c.nodes, lost.nodes[1]))
+		c.start(c.indexes(lost.nodes)...)
 	}
 	if l.wiped {
 		c.arbiterCommand("add", lost.url)
@@ -182,10 +183,9 @@ func TestRollingRestartWhileAStoreIsDown(t *testing.T) {
 	c := startClouds(t, 3)
 	jobs := c.startJobs(c.nodes)
 	c.cutOff(provider{site: "east"})
-	for i, m := range c.members {
+	for i := range c.members {
 		stop := time.Now()
-		m.signal(syscall.SIGTERM)
-		m.wait(changeTimeout)
+		c.stop(i, changeTimeout)
 		if c.wantGrant(c.nodes, stop); time.Since(stop) > 3*time.Second {
 			t.Errorf("grants paused for %v after %s stopped, want at most an election", time.Since(stop), c.nodes[i])
 		}
@@ -213,7 +213,7 @@ func testOperatorContinuesWithOneOfTwoStores(t *testing.T) {
 	jobs := c.startJobs(westNodes)
 
 	c.network.heal()
-	contender := c.run(eastNodes, "true")
+	contender := c.jobArgs(eastNodes, "true")
 	contender[1] = jobs[0].args[1]
 	if got := command(t, contender...); got.code != cli.ExitHeld {
 		t.Errorf("got %+v from the site that returned, want the lease to be held", got)

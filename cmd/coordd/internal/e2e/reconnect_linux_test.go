@@ -19,6 +19,7 @@ import (
 
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/pki"
+	"github.com/coordd/coordd/internal/testing/elapse"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -66,7 +67,7 @@ func (n *balancedNetwork) Dial(ctx context.Context, addr string) (conn net.Conn,
 }
 
 // balancerBackends divides the members among n addresses. The lowest leads to the leader.
-func balancerBackends(d *deployment, n int) map[string][]string {
+func balancerBackends(d *cluster, n int) map[string][]string {
 	leader, _ := d.waitLeader("the cluster serves")
 	backends := map[string][]string{}
 	for i := 0; n > 0 && i < len(d.addrs); i++ {
@@ -92,16 +93,14 @@ type holdersReport struct {
 
 // restartInTurn restarts every member, beginning at the given offset from the leader. The site of the standbys
 // follows the leader's, which leaves them the least time before a leader that restarts last.
-func restartInTurn(offset int, pause time.Duration) func(*deployment, int) {
-	return func(d *deployment, leader int) {
+func restartInTurn(offset int, pause time.Duration) func(*cluster, int) {
+	return func(d *cluster, leader int) {
 		for n := range d.nodes {
 			if n > 0 {
-				<-time.After(pause)
+				elapse.For(pause, "clients get time to replace their standby")
 			}
 			i := leader ^ (offset+n)%len(d.nodes)
-			d.members[i].signal(syscall.SIGTERM)
-			d.members[i].wait(changeTimeout)
-			d.start(i)
+			d.restart(i, changeTimeout)
 			d.waitHealthy("restart of " + d.nodes[i])
 		}
 	}
@@ -112,19 +111,15 @@ func TestManyClientsKeepLeases(t *testing.T) {
 	if race.Enabled {
 		t.Skip("the race detector multiplies the cost of a handshake")
 	}
-	killLeader := func(d *deployment, leader int) { d.kill(leader) }
-	killSite := func(d *deployment, leader int) { d.kill(leader, leader^1) }
-	freezeSite := func(d *deployment, leader int) {
-		for _, i := range []int{leader, leader ^ 1} {
-			d.members[i].signal(syscall.SIGSTOP)
-		}
-	}
+	killLeader := func(d *cluster, leader int) { d.kill(leader) }
+	killSite := func(d *cluster, leader int) { d.kill(leader, leader^1) }
+	freezeSite := func(d *cluster, leader int) { d.pause(leader, leader^1) }
 	plain, balanced, delegated := goClients{}.start, goClients{balancers: 1}.start, goClients{prefix: "@jobs/"}.start
 	perSite, perMember := goClients{balancers: 2}.start, goClients{balancers: 4}.start
 	aliased := goClients{balancers: 4, direct: true}.start
 	for name, tc := range map[string]struct {
-		start func(d *deployment, clients int) holders
-		fault func(d *deployment, leader int)
+		start func(d *cluster, clients int) holders
+		fault func(d *cluster, leader int)
 		sizes []int // see "Many clients" in docs/reference/limits.md
 	}{
 		"go/leader killed":         {plain, killLeader, []int{500, 2000}},
@@ -164,23 +159,27 @@ func TestManyClientsKeepLeases(t *testing.T) {
 }
 
 // newLoadDeployment returns a deployment for many clients, whose nodes are not started yet.
-func newLoadDeployment(t *testing.T) *deployment {
-	d := newDeployment(t, arbiterTable(t))
-	// The proxies run in this process, where the clients would delay them.
-	d.addrs, d.arbiter = d.listen, slices.Repeat([]string{d.at.endpoint}, len(d.nodes))
-	f, err := pki.Client(filepath.Dir(d.client.ca), "holder", time.Hour) // no limit applies to a member's certificate
+func newLoadDeployment(t *testing.T) *cluster {
+	config := deployment(t, arbiterTable(t))
+	config.network = nil // its proxies run in this process, where the clients would delay them
+	d := newCluster(t, config)
+
+	// No limit applies to a member's certificate, so the clients need another. The harness still
+	// reads the status with the old one.
+	f, err := pki.Client(filepath.Dir(d.client.ca), "holder", time.Hour)
 	noError(t, err)
 	d.client = certFiles{f.Cert, f.Key, f.CA}
 	return d
 }
 
-func testManyClients(t *testing.T, clients int, start func(*deployment, int) holders, fault func(*deployment, int)) {
+func testManyClients(t *testing.T, clients int, start func(*cluster, int) holders, fault func(*cluster, int)) {
 	d := newLoadDeployment(t)
-	d.startAll()
+	d.start(0, 1, 2, 3)
+	d.waitHealthy("bootstrap")
 	h := start(d, clients)
 	leader, _ := d.waitLeader("all clients hold a lease")
 	if clients <= 100 { // these start together, and no fault causes the dials for their first standbys
-		<-time.After(3 * time.Second)
+		elapse.For(3*time.Second, "clients do not report when they have dialed their first standby")
 	}
 	h.begin()
 	fault(d, leader)
@@ -207,7 +206,7 @@ type goHolders struct {
 	held    []atomic.Pointer[client.Lease]
 }
 
-func (g goClients) start(d *deployment, clients int) holders {
+func (g goClients) start(d *cluster, clients int) holders {
 	t, network := d.t, transport.TCP()
 	leader, _ := d.waitLeader("the cluster serves")
 	backends := balancerBackends(d, g.balancers)
@@ -242,7 +241,7 @@ func (g goClients) start(d *deployment, clients int) holders {
 	for i := range clients {
 		if g.interval > 0 {
 			go hold(i, time.Hour)
-			<-time.After(g.interval)
+			elapse.For(g.interval, "clients arrive at a fixed rate")
 		} else {
 			starting.Go(func() error { return hold(i, changeTimeout) })
 		}
@@ -266,11 +265,11 @@ func (h *goHolders) begin() { h.network.opened.Store(0) }
 
 func (h *goHolders) observe() holdersReport {
 	r := holdersReport{least: leases.DefaultTTL}
-	for end := time.Now().Add(leases.DefaultTTL); time.Now().Before(end); <-time.After(100 * time.Millisecond) {
+	sampleUntil(time.Now().Add(leases.DefaultTTL), 100*time.Millisecond, func() {
 		for _, l := range h.granted() {
 			r.least = min(r.least, l.Deadline().Sub(clock.System().Now()))
 		}
-	}
+	})
 	for _, l := range h.granted() {
 		if err := l.Err(); err != nil {
 			r.lost, r.cause = r.lost+1, err.Error()
@@ -351,7 +350,7 @@ type pythonClients struct {
 	interval  time.Duration
 }
 
-func (c pythonClients) start(d *deployment, clients int) holders {
+func (c pythonClients) start(d *cluster, clients int) holders {
 	const processes = 10
 	var h pythonHolders
 	backends, err := json.Marshal(balancerBackends(d, c.balancers))
@@ -386,7 +385,7 @@ func (h pythonHolders) begin() {
 }
 
 func (h pythonHolders) observe() holdersReport {
-	<-time.After(leases.DefaultTTL)
+	elapse.For(leases.DefaultTTL, "the leases must outlast their TTL")
 	for _, p := range h {
 		p.signal(syscall.SIGUSR2)
 	}

@@ -16,7 +16,6 @@ import (
 	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	fake "github.com/coordd/coordd/internal/testing/emulator/fakedynamo"
-	"github.com/coordd/coordd/internal/testing/ports"
 )
 
 func rootOf(table *fake.Table) fake.Item { return table.Get(authority.RootKey) }
@@ -36,11 +35,12 @@ func editRoot(t *testing.T, at table, edit func([]byte) []byte) {
 	})
 }
 
-func startWithArbiter(t *testing.T, at table, more ...string) (m *process, addr string) {
+// startWithArbiter starts a single member at a new address, and does not wait for it.
+func startWithArbiter(t *testing.T, at table, flags ...string) (m *process, addr string) {
 	t.Helper()
-	addr = ports.Loopback(freePorts(t, 1))
-	args := at.flags("serve", "--name", "n1", "--listen", addr, "--election-timeout", "300ms")
-	return launch(t, append(args, more...)...), addr
+	c := newCluster(t, clusterConfig{size: 1, arbiter: at, electionTimeout: testElection, flags: flags})
+	c.start(0)
+	return c.members[0], c.addrs[0]
 }
 
 // The node must not overwrite the register. It does not serve, and reports what it found.

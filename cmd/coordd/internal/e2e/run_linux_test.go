@@ -330,9 +330,12 @@ func TestRunWithoutCluster(t *testing.T) {
 
 func TestRunWarnsAboutShortTTL(t *testing.T) {
 	integration(t, light)
-	addr := ports.Loopback(freePorts(t, 1))
-	launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", addr,
-		"--bootstrap", "--election-timeout", "400ms")
+	config := oneMember(t)
+	config.electionTimeout = 400 * time.Millisecond
+	c := newCluster(t, config)
+	c.start(0)
+
+	addr := c.all()
 	got := command(t, "run", "--addr", addr, "--timeout", "60s", "--ttl", "3s", "job", "true")
 	if got.code != 0 || !strings.Contains(got.stderr, "--ttl 3s is short") || !strings.Contains(got.stderr, "3.2s") ||
 		strings.Count(got.stderr, "\n") != 1 {
@@ -374,26 +377,30 @@ func TestRunTerminatesCommandWhenClusterIsLost(t *testing.T) {
 
 func TestRunReportsLateRenewals(t *testing.T) {
 	integration(t, light)
-	addr := ports.Loopback(freePorts(t, 1))
-	member := launch(t, "serve", "--name", "n1", "--data-dir", t.TempDir(), "--listen", addr, "--bootstrap")
-	h := startRun(t, addr, "--timeout", "60s", "--kill-after", "1s", "late", "--", "sh", "-c", "echo ready; sleep 60")
+	c := newCluster(t, oneMember(t))
+	c.start(0)
+	h := startRun(t, c.all(), "--timeout", "60s", "--kill-after", "1s", "late", "--",
+		"sh", "-c", "echo ready; sleep 60")
 	if got := h.line(); got != "ready" {
 		t.Fatalf("command printed %q", got)
 	}
 	await := func(text string) {
 		eventually(t, 20*time.Second, text, func() bool { return strings.Contains(h.stderr.String(), text) })
 	}
-	member.signal(unix.SIGSTOP)
+	c.pause(0)
 	await("unless the lease is renewed: ")
-	member.signal(unix.SIGCONT)
+	c.resume(0)
 	await("run late: the lease is renewed again")
 }
 
 func TestRunTerminatesCommandOnBreak(t *testing.T) {
 	integration(t, light)
-	addr, data := ports.Loopback(freePorts(t, 1)), t.TempDir()
-	launch(t, "serve", "--name", "n1", "--data-dir", data, "--listen", addr,
-		"--bootstrap", "--election-timeout", "300ms")
+	config := oneMember(t)
+	config.electionTimeout = testElection
+	c := newCluster(t, config)
+	c.start(0)
+
+	addr, data := c.all(), c.data(0)
 	h := startRun(t, addr, "--timeout", "60s", "--ttl", "5m", "broken", "-q", "--", "sh", "-c",
 		`trap "echo terminated; exit 0" TERM; echo $COORDD_FENCING_TOKEN; while :; do sleep 0.05; done`)
 	token := h.line()

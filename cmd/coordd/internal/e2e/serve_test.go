@@ -3,7 +3,6 @@ package e2e
 import (
 	"fmt"
 	"net"
-	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -15,70 +14,17 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// testCluster is a cluster of three processes on loopback.
-type testCluster struct {
-	t       *testing.T
-	addrs   []string
-	dir     string
-	members []*process
-	flags   []string // common flags; nil bootstraps a cluster with its data in dir
-}
-
-func newTestCluster(t *testing.T) *testCluster {
-	t.Helper()
-	s := &testCluster{t: t, dir: memoryDir(t), members: make([]*process, 3)}
-	port := freePorts(t, len(s.members))
-	for i := range s.members {
-		s.addrs = append(s.addrs, ports.Loopback(port+i*portStep))
-	}
-	return s
-}
-
-func (s *testCluster) start(i int) {
-	s.t.Helper()
-	s.members[i] = launch(s.t, s.args(i)...)
-}
-
-func (s *testCluster) args(i int) []string {
-	name := fmt.Sprintf("n%d", i+1)
-	if s.flags != nil {
-		return append([]string{"serve", "--name", name, "--listen", s.addrs[i]}, s.flags...)
-	}
-	return []string{
-		"serve", "--name", name, "--data-dir", filepath.Join(s.dir, name), "--listen", s.addrs[i],
-		"--join", s.all(), "--bootstrap", "--election-timeout", "300ms",
-	}
-}
-
-func (s *testCluster) all() string { return strings.Join(s.addrs, ",") }
-
-// ready waits until leases are granted by a cluster of three voters.
-func (s *testCluster) ready(timeout time.Duration) (view *coorddv1.ClusterStatus) {
-	s.t.Helper()
-	eventually(s.t, timeout, "three voters, one of them serves", func() (ok bool) {
-		view, ok = clusterStatus(s.t, s.all())
-		return ok && voters(view) == len(s.members)
-	})
-	return view
-}
-
 func TestLeaderStopsGracefullyAndRejoins(t *testing.T) {
 	integration(t, light)
-	s := newTestCluster(t)
+	s := newCluster(t, threeMembers())
 	s.start(0)
 	s.members[0].waitOutput("waiting to bootstrap a cluster", 10*time.Second)
-	if got := command(t, "status", "--addr", s.all(), "--timeout", "1s"); got.code != cli.ExitUnavailable ||
-		got.stderr == "" {
+	if got := s.command("status", "--timeout", "1s"); got.code != cli.ExitUnavailable || got.stderr == "" {
 		t.Errorf("got %+v before there is a cluster, want code %d and a reason", got, cli.ExitUnavailable)
 	}
-	s.start(1)
-	s.start(2)
-	before := s.ready(20 * time.Second)
+	s.start(1, 2)
+	leader, before := s.waitHealthy("bootstrap")
 
-	leader := slices.Index(s.addrs, before.LeaderAddress)
-	if leader < 0 {
-		t.Fatalf("got leader %q, want one of %v", before.LeaderAddress, s.addrs)
-	}
 	s.members[leader].signal(syscall.SIGTERM)
 	var after *coorddv1.ClusterStatus
 	eventually(t, 5*time.Second, "another leader", func() (ok bool) {
@@ -108,16 +54,9 @@ func TestIsolatedLeaderStops(t *testing.T) {
 		twice bool
 	}{{"in time", false}, {"at the second signal", true}} {
 		t.Run(c.name, func(t *testing.T) {
-			s := newTestCluster(t)
-			for i := range s.members {
-				s.start(i)
-			}
-			leader := slices.Index(s.addrs, s.ready(20*time.Second).LeaderAddress)
-			for i, m := range s.members {
-				if i != leader {
-					m.signal(syscall.SIGSTOP)
-				}
-			}
+			s := startCluster(t, threeMembers())
+			leader, _ := s.waitLeader("a member leads")
+			s.pause(s.except(leader)...)
 			m := s.members[leader]
 			m.signal(syscall.SIGTERM)
 			if !c.twice {

@@ -27,35 +27,20 @@ import (
 const nightly = "nightly"
 
 // startThreeNodes starts n1 and n2 in the east and n3 in the west.
-func startThreeNodes(t *testing.T) *twoSites {
+func startThreeNodes(t *testing.T) *cluster {
 	t.Helper()
 	at, _ := emptyTable(t, quickSettings...)
-	q := newTwoSites(t, at)
-	q.raceDetector = true
-	q.nodes, q.members = q.nodes[:3], q.members[:3]
-	q.start(0, 1, 2)
-	q.waitHealthy("bootstrap")
-	q.ready(0, 1, 2)
+	config := twoSites(t, at)
+	config.size = 3
+	config.sites = config.sites[:3]
+	config.program = soakRaceCommand
+	q := startCluster(t, config)
+	q.waitReady()
 	return q
 }
 
-// ready waits until the nodes pass /readyz.
-func (q *twoSites) ready(nodes ...int) {
-	q.t.Helper()
-	for _, i := range nodes {
-		eventually(q.t, changeTimeout, q.nodes[i]+" is ready", func() bool {
-			resp, err := q.http.Get(q.url(i) + "/readyz")
-			if err != nil {
-				return false
-			}
-			resp.Body.Close()
-			return resp.StatusCode == http.StatusOK
-		})
-	}
-}
-
 // checkpoint reads a checkpoint from node i.
-func (q *twoSites) checkpoint(i int, key string, flags ...string) (v statecmd.CheckpointView) {
+func (q *cluster) checkpoint(i int, key string, flags ...string) (v statecmd.CheckpointView) {
 	q.t.Helper()
 	args := append([]string{"checkpoint", "get", nightly, "--name", key, "--addr", q.addrs[i], "-o", "json"}, flags...)
 	got := inProcess(q.t, args...)
@@ -74,7 +59,7 @@ type grant struct {
 	proof string
 }
 
-func (q *twoSites) put(addr string, g grant, key, value string, flags ...string) result {
+func (q *cluster) put(addr string, g grant, key, value string, flags ...string) result {
 	q.t.Helper()
 	file := filepath.Join(q.t.TempDir(), "value")
 	if err := os.WriteFile(file, []byte(value), 0o600); err != nil {
@@ -88,7 +73,7 @@ func (q *twoSites) put(addr string, g grant, key, value string, flags ...string)
 }
 
 // acquire acquires the lease through node i, without renewing it.
-func (q *twoSites) acquire(i int, flags ...string) grant {
+func (q *cluster) acquire(i int, flags ...string) grant {
 	q.t.Helper()
 	var view leasecmd.AcquiredView
 	got := command(q.t, append([]string{"lease", "acquire", nightly, "--addr", q.addrs[i], "-o", "json"}, flags...)...)
@@ -115,7 +100,7 @@ while [ "$n" -lt 100 ]; do
 done`
 
 // startCounting runs countTo100 through node i, in a new directory.
-func (q *twoSites) startCounting(i int, gates string) *wrapper {
+func (q *cluster) startCounting(i int, gates string) *wrapper {
 	q.t.Helper()
 	dir := filepath.Join(q.t.TempDir(), "state")
 	return startRun(q.t, q.addrs[i], "--wait", "1m", "--timeout", "1m", "--ttl", "3s", "--checkpoint-dir", dir,
@@ -234,7 +219,7 @@ func testJobResumesAfterSiteLoss(t *testing.T) {
 
 	q.start(0, 1)
 	q.waitHealthy("the lost site is back")
-	q.ready(0, 1, 2)
+	q.waitReady()
 	os.Remove(filepath.Join(gates, "100"))
 	if got := second.code(); got != 0 {
 		t.Errorf("got code %d: %s", got, second.stderr)
@@ -268,7 +253,7 @@ func siblingValues(v statecmd.CheckpointView) (all []string) {
 
 // waitAgreement waits until all nodes show want. It fails if a node in by ever shows never as the
 // winner.
-func (q *twoSites) waitAgreement(never string, by []int, want ...string) {
+func (q *cluster) waitAgreement(never string, by []int, want ...string) {
 	q.t.Helper()
 	eventually(q.t, changeTimeout, fmt.Sprintf("all show %q", want), func() bool {
 		agreed := true
@@ -355,7 +340,7 @@ func testFormerHolderWriteBecomesConflict(t *testing.T) {
 }
 
 // runInEmptyDir runs a script through node i. Its first argument is a new --checkpoint-dir.
-func (q *twoSites) runInEmptyDir(i int, script string, flags ...string) (got result, dir string) {
+func (q *cluster) runInEmptyDir(i int, script string, flags ...string) (got result, dir string) {
 	q.t.Helper()
 	dir = filepath.Join(q.t.TempDir(), "state")
 	args := append([]string{
@@ -368,7 +353,7 @@ func (q *twoSites) runInEmptyDir(i int, script string, flags ...string) (got res
 }
 
 // countRun runs a job that counts its runs in its checkpoint, and checks the result.
-func (q *twoSites) countRun(node, code int, stdout, warning string, flags ...string) {
+func (q *cluster) countRun(node, code int, stdout, warning string, flags ...string) {
 	q.t.Helper()
 	got, _ := q.runInEmptyDir(node, `echo x >> "$1/a"; wc -l < "$1/a"`, flags...)
 	if got.code != code || got.stdout != stdout || warning != "" && strings.Count(got.stderr, warning) != 1 {
@@ -379,9 +364,10 @@ func (q *twoSites) countRun(node, code int, stdout, warning string, flags ...str
 // The site that was down has intact disks, but must not serve its older copy.
 func testJobSavesAtOneSiteWithDisks(t *testing.T) {
 	at, _ := emptyTable(t, quickSettings...)
-	q := newTwoSites(t, at)
-	q.dataDir = t.TempDir()
-	q.startAll().ready(0, 1, 2, 3)
+	config := twoSites(t, at)
+	config.dataDir = t.TempDir()
+	q := startCluster(t, config)
+	q.waitReady()
 	q.countRun(2, 0, "1\n", "")
 	q.kill(0, 1)
 	q.countRun(2, 0, "2\n", "at one site only")
@@ -396,7 +382,7 @@ func testJobSavesAtOneSiteWithDisks(t *testing.T) {
 
 	// Without the arbiter, a restore cannot rule out a loss. Only explicit flags accept that.
 	q.waitHealthy("both sites are back")
-	q.ready(0, 1, 2, 3)
+	q.waitReady()
 	q.countRun(0, 0, "5\n", "", "--confirm", "all")
 	q.network.partition(q.nodes, theArbiter)
 	q.countRun(0, cli.ExitUnavailable, "", "the arbiter", "--restore-wait", "3s", "--wait", "3s", "--quiet")
@@ -407,10 +393,8 @@ func testJobSavesAtOneSiteWithDisks(t *testing.T) {
 // starts only with --restore any.
 func testJobSavesAtOneSiteUntilStateIsLost(t *testing.T) {
 	at, _ := emptyTable(t, quickSettings...)
-	q := newTwoSites(t, at)
-	q.start(0, 1, 2, 3)
-	q.waitHealthy("bootstrap")
-	q.ready(0, 1, 2, 3)
+	q := startCluster(t, twoSites(t, at))
+	q.waitReady()
 	q.countRun(2, 0, "1\n", "")
 	q.kill(0, 1)
 	q.countRun(2, 0, "2\n", "at one site only")

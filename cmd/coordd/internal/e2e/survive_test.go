@@ -6,17 +6,15 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/coordd/coordd/client"
-	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/history"
+	"github.com/coordd/coordd/internal/testing/elapse"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -38,8 +36,8 @@ func TestLeasesSurviveTheirLeader(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	ca := newCertAuthority(t)
-	own := ca.issue("client").load(t)
-	s := startTLSCluster(t, ca, own)
+	s := startLeaderFaults(t, ca)
+	own := s.client.load(t)
 	testUntrustedClients(t, ca, own, s.addrs)
 
 	c := &workload{
@@ -55,18 +53,18 @@ func TestLeasesSurviveTheirLeader(t *testing.T) {
 	c.start(clients - 1)
 	for range 2 {
 		progress()
-		s.kill()
+		s.killLeader()
 	}
 	progress()
-	i := s.signalLeader(syscall.SIGSTOP)
-	cli.Sleep(t.Context(), 2*c.ttl) // the workload's leases in the suspended leader's table expire
-	s.members[i].signal(syscall.SIGCONT)
+	i := s.replaceLeader("paused", s.pause)
+	elapse.For(2*c.ttl, "the workload's leases must expire in the suspended leader's table, which cannot be read")
+	s.resume(i)
 	progress()
-	s.kill()
+	s.killLeader()
 	progress()
 	// How many responses a kill loses is a matter of chance.
 	for extra := 0; extra < 5 && lostResponses(c.history.History()) < minLostResponses; extra++ {
-		s.kill()
+		s.killLeader()
 		progress()
 	}
 	for extra := 0; extra < 20 && expiries(c.history.History()) < minExpiries; extra++ {
@@ -178,7 +176,7 @@ func newLongLivedHolder(c *workload, name string) *longLivedHolder {
 }
 
 // end checks that the lease still has its token, and releases it.
-func (k *longLivedHolder) end(s *tlsCluster) {
+func (k *longLivedHolder) end(s *leaderFaults) {
 	t := k.workload.t
 	t.Helper()
 	if err := k.lease.Err(); err != nil {
@@ -227,122 +225,69 @@ func acquireAll(c *workload) {
 // detector. With a shorter timeout, each election can cause the next.
 const tlsElection = 600 * time.Millisecond
 
-// tlsCluster is a cluster of three processes with TLS, and with the race detector if the test has
-// it.
-type tlsCluster struct {
-	*testCluster
-	tls   []string // flags
+// leaderFaults kills and pauses the leaders of a cluster, and counts their terms.
+type leaderFaults struct {
+	*cluster
 	conn  *transport.Conn
 	terms map[uint64]bool // terms in which a leader was seen serving
 	term  uint64          // the last of them
 }
 
-func newTLSCluster(t *testing.T, own *transport.TLS) *tlsCluster {
+// startLeaderFaults starts three members with TLS, and with the race detector if the test has it.
+func startLeaderFaults(t *testing.T, ca *certAuthority) *leaderFaults {
 	t.Helper()
-	s := &tlsCluster{testCluster: newTestCluster(t), terms: map[uint64]bool{}}
-	conn, err := transport.Dial(transport.DialConfig{Addrs: s.addrs, TLS: own})
-	if err != nil {
-		t.Fatal(err)
-	}
+	c := newCluster(t, clusterConfig{
+		size: 3, memberCert: ca.issue("node").forAll, client: ca.issue("client"), electionTimeout: tlsElection,
+		program: selfCommand, waitTimeout: time.Minute,
+	})
+
+	// Handshakes are slow under the race detector, so reading the status must not add any.
+	own := c.client.load(t)
+	c.http = httpsClient(t, own)
+	c.http.Timeout = 5 * time.Second
+
+	conn, err := transport.Dial(transport.DialConfig{Addrs: c.addrs, TLS: own})
+	noError(t, err)
 	t.Cleanup(func() { conn.Close() })
-	s.conn = conn
+
+	s := &leaderFaults{cluster: c, conn: conn, terms: map[uint64]bool{}}
+	s.start(0, 1, 2)
+	s.waitLeaderWith("bootstrap", s.isCurrentAndHealthy)
 	return s
 }
 
-func startTLSCluster(t *testing.T, ca *certAuthority, own *transport.TLS) *tlsCluster {
-	t.Helper()
-	s := newTLSCluster(t, own)
-	s.tls = ca.issue("node").flags()
-	for i := range s.members {
-		s.start(i)
+// recordTerm counts the term of a serving leader. It returns false if a later term was seen before,
+// which happens when a paused leader resumes.
+func (s *leaderFaults) recordTerm(status *coorddv1.ClusterStatus) bool {
+	if status.GetTerm() < s.term {
+		return false
 	}
-	s.waitHealthy()
-	return s
+	s.term = status.GetTerm()
+	s.terms[s.term] = true
+	return true
 }
 
-// memoryDir returns a directory on tmpfs if possible. A node exits when a write takes two election
-// timeouts, which happens on the disk of a loaded machine.
-func memoryDir(t *testing.T) string {
-	t.Helper()
-	dir, err := os.MkdirTemp("/dev/shm", "coordd-test-")
-	if err != nil {
-		return t.TempDir()
-	}
-	t.Cleanup(func() { os.RemoveAll(dir) })
-	return dir
+func (s *leaderFaults) isCurrentAndHealthy(status *coorddv1.ClusterStatus) bool {
+	return s.recordTerm(status) && s.isHealthy(status)
 }
 
-func (s *tlsCluster) start(i int) {
+// replaceLeader applies a fault to the leader of a healthy cluster, waits for a new leader and
+// returns the old one's index.
+func (s *leaderFaults) replaceLeader(what string, fault func(members ...int)) int {
 	s.t.Helper()
-	s.members[i] = startProcess(s.t,
-		selfCommand(s.t, slices.Concat(s.args(i), s.tls, []string{"--election-timeout", tlsElection.String()})...))
+	old, before := s.waitLeaderWith("a leader serves and reaches all voters", s.isCurrentAndHealthy)
+
+	fault(old)
+	s.waitLeaderWith(s.name(old)+" was "+what, func(status *coorddv1.ClusterStatus) bool {
+		return s.recordTerm(status) && status.GetTerm() > before.GetTerm()
+	}, old)
+	return old
 }
 
-// waitServing waits for a serving leader, in the last seen term or later, whose status satisfies
-// the condition.
-func (s *tlsCluster) waitServing(what string, wanted func(*coorddv1.ClusterStatus) bool) (c *coorddv1.ClusterStatus) {
+// killLeader kills the leader, waits for a new one and restarts the old one.
+func (s *leaderFaults) killLeader() {
 	s.t.Helper()
-	eventually(s.t, time.Minute, what, func() bool {
-		ctx, cancel := context.WithTimeout(s.t.Context(), 5*time.Second)
-		defer cancel()
-		r, err := s.conn.Status(ctx, "")
-		if c = r.GetCluster(); err != nil || !c.GetServing() || c.GetTerm() < s.term {
-			return false
-		}
-		s.term = c.GetTerm()
-		s.terms[s.term] = true
-		return wanted(c)
-	})
-	return c
-}
-
-func (s *tlsCluster) waitHealthy() *coorddv1.ClusterStatus {
-	s.t.Helper()
-	return s.waitServing("a leader serves and reaches all voters", func(c *coorddv1.ClusterStatus) bool {
-		there := 0
-		for _, m := range c.GetMembers() {
-			if m.GetVoter() && m.GetReachable() {
-				there++
-			}
-		}
-		return there == len(s.members)
-	})
-}
-
-// signalLeader signals the leader, waits for a new one and returns the old one's index.
-func (s *tlsCluster) signalLeader(sig syscall.Signal) (i int) {
-	s.t.Helper()
-	before, at := s.waitHealthy(), time.Now()
-	if i = slices.Index(s.addrs, before.GetLeaderAddress()); i < 0 {
-		s.t.Fatalf("got leader %q, want one of %v", before.GetLeaderAddress(), s.addrs)
-	}
-	s.members[i].signal(sig)
-	after := s.waitServing("another leader serves", func(c *coorddv1.ClusterStatus) bool {
-		return c.GetTerm() > before.GetTerm() && c.GetLeader() != before.GetLeader()
-	})
-	s.t.Logf("%s, leader of term %d: %v; %s serves in term %d, %v later", before.GetLeader(), before.GetTerm(), sig,
-		after.GetLeader(), after.GetTerm(), time.Since(at).Round(time.Millisecond))
-	return i
-}
-
-// kill kills the leader, waits for a new one and restarts the old one.
-func (s *tlsCluster) kill() {
-	s.t.Helper()
-	i := s.signalLeader(syscall.SIGKILL)
-	s.members[i].wait(5 * time.Second)
-	s.start(i)
-}
-
-// checkAlive fails the test if a member has exited.
-func (s *tlsCluster) checkAlive() {
-	s.t.Helper()
-	for _, m := range s.members {
-		select {
-		case <-m.ended:
-			s.t.Errorf("coordd %v exited: %v", m.args, m.cmd.ProcessState)
-		default:
-		}
-	}
+	s.start(s.replaceLeader("killed", s.kill))
 }
 
 // testUntrustedClients checks that each kind of TLS mismatch is rejected with a specific error.

@@ -3,13 +3,13 @@ package e2e
 import (
 	"crypto/rand"
 	"net"
+	"os/exec"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 )
 
-// fakeSystemd receives the notifications of the processes that it starts.
+// fakeSystemd receives the notifications of the processes that run its commands.
 type fakeSystemd struct {
 	t          *testing.T
 	conn       net.PacketConn
@@ -24,10 +24,11 @@ func newFakeSystemd(t *testing.T) *fakeSystemd {
 	return &fakeSystemd{t, conn, t.TempDir()}
 }
 
-func (s *fakeSystemd) start(args ...string) *process {
-	cmd := commandOf(s.t, binary(s.t), args...)
+// command returns a command that runs coordd as a service.
+func (s *fakeSystemd) command(t testing.TB, args ...string) *exec.Cmd {
+	cmd := commandOf(t, binary(t), args...)
 	cmd.Env = append(cmd.Env, "NOTIFY_SOCKET="+s.conn.LocalAddr().String(), "RUNTIME_DIRECTORY="+s.runtimeDir)
-	return startProcess(s.t, cmd)
+	return cmd
 }
 
 // nextIsReady reports whether the next notification ends the start.
@@ -44,22 +45,23 @@ func (s *fakeSystemd) nextIsReady() bool {
 
 func TestSystemdRestartWaitsForQuorum(t *testing.T) {
 	integration(t, light)
-	systemd, cluster := newFakeSystemd(t), newTestCluster(t)
+	systemd := newFakeSystemd(t)
+	config := threeMembers()
+	config.program = systemd.command
+	c := newCluster(t, config)
 
-	first := systemd.start(cluster.args(0)...)
+	c.start(0)
 	if !systemd.nextIsReady() {
 		t.Fatal("the first start waits for the other members")
 	}
-	first.signal(syscall.SIGTERM)
-	first.wait(time.Minute)
 
-	systemd.start(cluster.args(0)...)
+	c.restart(0, time.Minute)
 	if systemd.nextIsReady() {
 		t.Fatal("the restart ended without a quorum")
 	}
 
-	cluster.start(1)
-	cluster.start(2)
+	c.program = nil // only the first member reports to systemd
+	c.start(1, 2)
 	eventually(t, time.Minute, "the restart ends", systemd.nextIsReady)
 }
 
@@ -71,7 +73,7 @@ func TestSystemdStartsASchedulerWithoutACluster(t *testing.T) {
 		{"cron", "--addr", nowhere, "--file", tempFile(t, "# coordd: job\n@daily true\n")},
 		{"cron", "--addr", nowhere, "job", "@daily", "--", "true"},
 	} {
-		systemd.start(args...)
+		startProcess(t, systemd.command(t, args...))
 		if !systemd.nextIsReady() {
 			t.Errorf("%q did not report its start", args)
 		}

@@ -6,12 +6,28 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/testing/elapse"
 	"github.com/coordd/coordd/leases/clock"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
+// changes returns the reasons in the authority history, without consecutive duplicates.
+func (q *cluster) changes() (reasons []string) {
+	q.t.Helper()
+	for i := range q.nodes {
+		if c := q.status(i); c != nil {
+			for _, change := range c.GetAuthority().GetHistory() {
+				reasons = append(reasons, change.GetReason())
+			}
+			return slices.Compact(reasons)
+		}
+	}
+	q.t.Fatal("no node responds")
+	return nil
+}
+
 // wantChanges checks the authority history.
-func (q *twoSites) wantChanges(want ...authority.Reason) {
+func (q *cluster) wantChanges(want ...authority.Reason) {
 	q.t.Helper()
 	got := q.changes()
 	text := make([]string, len(want))
@@ -27,9 +43,9 @@ func (q *twoSites) wantChanges(want ...authority.Reason) {
 // healing, the original Raft group resumes.
 func testSiteSplitFailsOverAndBack(t *testing.T) {
 	at := arbiterTable(t, quickSettings...)
-	q := newTwoSites(t, at)
-	q.rebootstrapAfter = time.Minute // never, in this test
-	q.startAll()
+	config := twoSites(t, at)
+	config.rebootstrapAfter = time.Minute // never, in this test
+	q := startCluster(t, config)
 	_, before := q.leader()
 	b := startFencedWorkload(q)
 	b.waitGrants("the cluster serves")
@@ -37,7 +53,7 @@ func testSiteSplitFailsOverAndBack(t *testing.T) {
 	q.network.partition(eastNodes, westNodes...)
 	q.network.partition(q.nodes, theArbiter)
 	cut := clock.System().Now()
-	b.runFor(time.Second)
+	elapse.For(time.Second, "nothing must be granted during the partition")
 	if granted := b.grantsBetween(cut, clock.System().Now()); len(granted) > 0 {
 		t.Errorf("got grant %v without a quorum or the arbiter", granted[0])
 	}
@@ -52,7 +68,7 @@ func testSiteSplitFailsOverAndBack(t *testing.T) {
 	q.waitGraceEnd(eastNodes...)
 	b.waitGrants("the site that reaches the arbiter grants leases")
 	for i, name := range q.nodes {
-		if c := q.view(i); slices.Contains(westNodes, name) && c.GetServing() {
+		if c := q.status(i); slices.Contains(westNodes, name) && c.GetServing() {
 			t.Errorf("isolated node %s serves: %v", name, c)
 		}
 	}
@@ -66,7 +82,7 @@ func testSiteSplitFailsOverAndBack(t *testing.T) {
 		t.Errorf("got group %v, want still %v", after.GetAuthority(), before.GetAuthority())
 	}
 	b.waitGrants("the leader grants leases")
-	b.runFor(time.Second)
+	elapse.For(time.Second, "the history needs load after the failback")
 	q.checkAlive()
 	b.finish(q)
 	q.wantChanges(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)
@@ -76,17 +92,17 @@ func testSiteSplitFailsOverAndBack(t *testing.T) {
 // although it reaches the arbiter, and joins the group after healing.
 func testLongSiteSplitNeedsForce(t *testing.T) {
 	at := arbiterTable(t, quickSettings...)
-	q := newTwoSites(t, at)
-	q.raceDetector = true
-	q.electionTimeout = 2 * testElection // a group of two loses its leader whenever either is slow
-	q.startAll()
+	config := twoSites(t, at)
+	config.program = soakRaceCommand
+	config.electionTimeout = 2 * testElection // a group of two loses its leader whenever either is slow
+	q := startCluster(t, config)
 	b := startFencedWorkload(q)
 	b.waitGrants("the cluster serves")
 
 	q.network.partition(eastNodes, westNodes...)
 	q.waitFallback(q.nodes...)
 	b.requireLongLivedHolder("after the takeover")
-	b.runFor(2 * testRebootstrap)
+	elapse.For(2*testRebootstrap, "neither site must form a group by itself")
 	q.waitGraceEnd(q.nodes...)
 	b.waitGrants("the sites still grant leases")
 	if got := command(
@@ -111,7 +127,7 @@ func testLongSiteSplitNeedsForce(t *testing.T) {
 		return len(slices.DeleteFunc(slices.Clone(c.GetMembers()), (*coorddv1.Member).GetExcluded)) == len(site)
 	})
 	for _, name := range other {
-		if c := q.view(slices.Index(q.nodes, name)); c.GetServing() {
+		if c := q.status(slices.Index(q.nodes, name)); c.GetServing() {
 			t.Errorf("%s serves while disconnected from the leader: %v", name, c)
 		}
 	}
@@ -119,7 +135,7 @@ func testLongSiteSplitNeedsForce(t *testing.T) {
 	q.network.heal()
 	q.waitHealthy("after healing")
 	b.waitGrants("the leader grants leases")
-	b.runFor(time.Second)
+	elapse.For(time.Second, "the history needs load after the failback")
 	q.checkAlive()
 	b.finish(q)
 	q.wantChanges(authority.Bootstrap, authority.Imported, authority.Takeover, authority.Failback, authority.Imported)

@@ -21,13 +21,16 @@ import (
 
 // serveTLS starts a one-member cluster. It runs under nohup, which must not disable reloads.
 func serveTLS(t *testing.T, own certFiles, flags ...string) (*process, string) {
-	addr := ports.Loopback(freePorts(t, 1))
-	cmd := exec.Command("nohup", slices.Concat([]string{
-		binary(t), "serve", "--name", "n1", "--bootstrap", "--listen", addr,
-		"--data-dir", filepath.Join(t.TempDir(), "d"),
-	}, own.flags(), flags)...)
-	cmd.Env = environ(t)
-	return startProcess(t, cmd), addr
+	config := oneMember(t)
+	config.memberCert = own.forAll
+	config.flags = flags
+	config.program = func(t testing.TB, args ...string) *exec.Cmd {
+		return commandOf(t, "nohup", append([]string{binary(t)}, args...)...)
+	}
+
+	c := newCluster(t, config)
+	c.start(0)
+	return c.members[0], c.addrs[0]
 }
 
 func TestPolicyAppliesToCommandsAndReloads(t *testing.T) {

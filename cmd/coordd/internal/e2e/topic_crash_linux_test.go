@@ -4,7 +4,6 @@ import (
 	"context"
 	"strconv"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
@@ -14,11 +13,7 @@ import (
 // After all members are killed, two of them serve every acknowledged message and the same Publisher.
 func TestTopicsSurviveClusterCrash(t *testing.T) {
 	integration(t, light)
-	s := newTestCluster(t)
-	for i := range s.members {
-		s.start(i)
-	}
-	s.ready(20 * time.Second)
+	s := startCluster(t, threeMembers())
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
 	dial := func(addrs ...string) *client.Client {
@@ -45,15 +40,9 @@ func TestTopicsSurviveClusterCrash(t *testing.T) {
 		})
 	}
 	running.Wait()
-	for _, m := range s.members {
-		m.signal(syscall.SIGKILL)
-	}
-	for _, m := range s.members {
-		m.wait(10 * time.Second)
-	}
+	s.kill(0, 1, 2)
 
-	s.start(1)
-	s.start(2)
+	s.start(1, 2)
 	for _, addr := range s.addrs[1:] {
 		count := 0
 		for m, err := range dial(addr).Subscribe(ctx, "stock", client.UntilNewest()) {

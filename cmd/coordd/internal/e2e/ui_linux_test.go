@@ -137,19 +137,13 @@ rules: [{subjects: ["k8s:ops"], names: ["*"], verbs: [read]}]`)
 
 func TestUISurvivesTheLeader(t *testing.T) {
 	integration(t, light)
-	cluster := newTestCluster(t)
-	for i := range cluster.members {
-		cluster.start(i)
-	}
-	leader := cluster.ready(time.Minute).Leader
-	_, link, _ := startUI(t, "--addr", cluster.all())
+	config := threeMembers()
+	config.waitTimeout = time.Minute
+	c := startCluster(t, config)
+	leader, _ := c.waitLeader("a member leads")
+	_, link, _ := startUI(t, "--addr", c.all())
 
-	for i, member := range cluster.members {
-		if cluster.name(i) == leader {
-			member.signal(syscall.SIGKILL)
-		}
-	}
-
+	c.kill(leader)
 	eventually(t, time.Minute, "the page shows the loss", func() bool {
 		_, verdict := browse(t, "GET", link, "../v1/status?verdict=true", "")
 		status, _ := browse(t, "GET", link, "../v1/leases", "")

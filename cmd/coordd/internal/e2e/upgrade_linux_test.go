@@ -10,7 +10,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/app"
@@ -26,9 +25,10 @@ func TestRollingUpgrade(t *testing.T) {
 	old, current := buildBaseline(t), binary(t)
 	at := localTable(t)
 	at.id = initArbiter(t, old, "--arbiter", at.url())
-	d := newDeployment(t, at)
-	d.binaries = map[int]string{0: old, 1: old, 2: old, 3: old}
-	d.startAll().ready(0, 1, 2, 3)
+	config := deployment(t, at)
+	config.binaries = map[int]string{0: old, 1: old, 2: old, 3: old}
+	d := startCluster(t, config)
+	d.waitReady()
 
 	var holders []*process
 	var workers []*upgradeWorker
@@ -37,7 +37,7 @@ func TestRollingUpgrade(t *testing.T) {
 	defer working.Wait()
 	defer stop.Store(true)
 	for i, path := range []string{old, current} {
-		args := d.run(d.nodes, "echo started; exec sleep 900")
+		args := d.jobArgs(d.nodes, "echo started; exec sleep 900")
 		holders = append(holders, startProcess(t, commandOf(t, path, args...)))
 		holders[i].waitOutput("started", changeTimeout)
 		w := &upgradeWorker{d: d, name: fmt.Sprint("worker", i), binary: path, dir: t.TempDir()}
@@ -55,13 +55,11 @@ func TestRollingUpgrade(t *testing.T) {
 	}
 	install := func(path string, nodes ...int) {
 		for _, i := range nodes {
-			d.members[i].signal(syscall.SIGTERM)
-			if code := d.members[i].wait(changeTimeout); code != 0 {
+			d.binaries[i] = path
+			if code := d.restart(i, changeTimeout); code != 0 {
 				t.Fatalf("%s exited with code %d", d.nodes[i], code)
 			}
-			d.binaries[i] = path
-			d.start(i)
-			d.ready(0, 1, 2, 3)
+			d.waitReady()
 			d.waitHealthy(d.nodes[i] + " runs " + map[string]string{old: "the baseline", current: "this source"}[path])
 			progress()
 		}
@@ -100,10 +98,8 @@ func TestRollingUpgrade(t *testing.T) {
 	workers[0].verify(current)
 	workers[1].verify(old)
 	for _, h := range holders {
-		select {
-		case <-h.ended:
+		if h.exited() {
 			t.Errorf("%s lost its lease: %s", h.args[1], h.out.String())
-		default:
 		}
 	}
 	d.checkAlive()
@@ -134,7 +130,7 @@ func maxLevelOf(t *testing.T, path string) uint32 {
 // upgradeWorker runs numbered keys of one job. Each run adds its key to a checkpoint and to a file,
 // and is followed by a message.
 type upgradeWorker struct {
-	d                 *deployment
+	d                 *cluster
 	name, binary, dir string
 	done              atomic.Int64 // completed keys
 }
@@ -143,7 +139,7 @@ type upgradeWorker struct {
 func (w *upgradeWorker) command(input, subcommand string, args ...string) (string, error) {
 	cmd := commandOf(w.d.t, w.binary, slices.Concat(strings.Fields(subcommand), w.d.client.flags(), args)...)
 	var stderr strings.Builder
-	cmd.Env = append(cmd.Env, "COORDD_ADDR="+w.d.addrsOf(w.d.nodes))
+	cmd.Env = append(cmd.Env, "COORDD_ADDR="+w.d.all())
 	cmd.Dir, cmd.Stdin, cmd.Stderr = w.dir, strings.NewReader(input), &stderr
 	out, err := cmd.Output()
 	if err != nil {

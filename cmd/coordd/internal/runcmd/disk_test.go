@@ -43,7 +43,7 @@ func TestSlowFileSystemIsNotHung(t *testing.T) {
 		var d diskCalls
 		if err := d.do(0, func() error {
 			for range 5 {
-				<-time.After(diskTimeout * 2 / 3)
+				time.Sleep(diskTimeout * 2 / 3)
 				d.progress()
 			}
 			return nil

@@ -17,6 +17,7 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/savedir"
+	"github.com/coordd/coordd/internal/testing/elapse"
 	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -230,7 +231,7 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.failFinalSave(name)
 			o.job.signals <- unix.SIGTERM
 			o.await("saving the final state first")
-			<-time.After(finalSaveTimeout + saveRetryDelay)
+			elapse.For(finalSaveTimeout+saveRetryDelay, "the job must keep trying beyond the timeout of one save")
 			o.savesDown.Store(false)
 			o.want(completed, 0)
 			o.wantRecord(false)
@@ -248,7 +249,7 @@ func TestTermOutlastsArbiterOutage(t *testing.T) {
 			o.failFinalSave(name)
 			o.job.signals <- unix.SIGTERM
 			o.await("repeat the signal")
-			<-time.After(2 * duplicateSignal)
+			elapse.For(2*duplicateSignal, "an earlier signal would count as a duplicate")
 			o.job.signals <- unix.SIGTERM
 			o.want(completed, cli.ExitUnsaved)
 			o.wantRecord(true)

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/testing/elapse"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/syncbuf"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -44,7 +45,7 @@ func launch(t *testing.T, args ...string) *process {
 	return startProcess(t, cmd)
 }
 
-func commandOf(t *testing.T, path string, args ...string) *exec.Cmd {
+func commandOf(t testing.TB, path string, args ...string) *exec.Cmd {
 	cmd := exec.Command(path, args...)
 	cmd.Env = environ(t)
 	return cmd
@@ -83,6 +84,15 @@ func (m *process) signal(s syscall.Signal) {
 	}
 }
 
+func (m *process) exited() bool {
+	select {
+	case <-m.ended:
+		return true
+	default:
+		return false
+	}
+}
+
 // wait returns the exit code, and fails the test if the process takes longer.
 func (m *process) wait(timeout time.Duration) int {
 	m.t.Helper()
@@ -116,6 +126,16 @@ func eventually(t *testing.T, timeout time.Duration, what string, isTrue func() 
 	}
 }
 
+// sampleUntil calls sample at each interval, from now until the first time after end. It is for
+// checks that must hold throughout a period.
+func sampleUntil(end time.Time, interval time.Duration, sample func()) {
+	sample()
+	for time.Now().Before(end) {
+		elapse.For(interval, "the condition must hold for the whole period")
+		sample()
+	}
+}
+
 // command runs the built binary and waits for it to exit.
 func command(t *testing.T, args ...string) result {
 	t.Helper()
@@ -129,7 +149,8 @@ func command(t *testing.T, args ...string) result {
 	return result{cmd.ProcessState.ExitCode(), stdout.String(), stderr.String()}
 }
 
-// clusterStatus runs coordd status. ok reports whether the cluster grants leases.
+// clusterStatus runs coordd status, for tests of what an operator sees. ok reports whether the
+// command says that the cluster grants leases.
 func clusterStatus(t *testing.T, addr string) (view *coorddv1.ClusterStatus, ok bool) {
 	t.Helper()
 	got := command(t, "status", "--addr", addr, "--timeout", "2s", "-o", "json")
@@ -140,16 +161,6 @@ func clusterStatus(t *testing.T, addr string) (view *coorddv1.ClusterStatus, ok 
 		}
 	}
 	return cmp.Or(resp.Cluster, &coorddv1.ClusterStatus{}), got.code == 0 || got.code == cli.ExitDegraded
-}
-
-func voters(v *coorddv1.ClusterStatus) int {
-	n := 0
-	for _, m := range v.Members {
-		if m.Voter {
-			n++
-		}
-	}
-	return n
 }
 
 // The layout of coordd dev. The other test clusters use the same port spacing.
@@ -190,3 +201,10 @@ func tempFile(t *testing.T, text string) string {
 
 // nowhere is an address with no listener.
 const nowhere = "127.0.0.1:1"
+
+func noError(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"net/http"
 	"testing"
 	"time"
 
@@ -51,3 +52,15 @@ func (f certFiles) load(t *testing.T) *transport.TLS {
 }
 
 func (f certFiles) flags() []string { return []string{"--cert", f.cert, "--key", f.key, "--ca", f.ca} }
+
+// forAll is a clusterConfig.memberCert that gives every member this certificate.
+func (f certFiles) forAll(string) certFiles { return f }
+
+// httpsClient returns a client that reuses its connections.
+func httpsClient(t *testing.T, tls *transport.TLS) *http.Client {
+	c := &http.Client{
+		Timeout: time.Minute, Transport: &http.Transport{TLSClientConfig: tls.Client, MaxIdleConnsPerHost: 64},
+	}
+	t.Cleanup(c.CloseIdleConnections)
+	return c
+}
