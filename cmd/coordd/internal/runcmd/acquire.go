@@ -18,40 +18,54 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// acquire acquires the lease while it handles signals. It can return both a lease and an error, in
-// which case the caller must release the lease.
+// probesBeforeReport is how many checks in a row must find the connection failing before acquire
+// tells the user, so that a brief interruption goes unreported.
+const probesBeforeReport = 2
+
+// acquire is the first step of a term: it finds a serving node and acquires the job's lease, waiting
+// in the queue for as long as --wait allows. A termination signal cancels it.
+//
+// A signal can race with the grant, and the granted TTL can be too short. acquire can therefore
+// return both a lease and an error, in which case the caller must release the lease.
 func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	type outcome struct {
+
+	type response struct {
 		lease *client.Lease
 		err   error
 	}
 
-	responses := make(chan outcome, 1)
+	responses := make(chan response, 1)
 	go func() {
 		lease, err := j.requestLease(ctx, c)
-		responses <- outcome{lease, err}
+		responses <- response{lease, err}
 	}()
 
 	probe := time.NewTicker(cli.ProbeInterval)
 	defer probe.Stop()
-	for failures := 0; ; {
+
+	failures := 0
+	for {
 		select {
 		case <-probe.C:
 			reason := clienthook.Of(c).ConnectionErr(j.name)
 			if reason == nil {
 				failures = 0
-			} else if failures++; failures == 2 {
+				continue
+			}
+			failures++
+			if failures == probesBeforeReport {
 				j.infof("%v; retrying", reason)
 			}
-		case a := <-responses:
+		case resp := <-responses:
 			if ctx.Err() != nil { // a signal arrived, possibly after the grant
-				a.err = context.Cause(ctx)
-			} else if a.err == nil {
-				a.err = j.useTTL(a.lease.TTL())
+				return resp.lease, context.Cause(ctx)
 			}
-			return a.lease, a.err
+			if resp.err != nil {
+				return resp.lease, resp.err
+			}
+			return resp.lease, j.useTTL(resp.lease.TTL())
 		case sig := <-j.retired():
 			cancel(&cli.SignalError{Signal: sig})
 		case sig := <-j.signals:
@@ -65,19 +79,23 @@ func (j *job) acquire(ctx context.Context, c *client.Client) (*client.Lease, err
 	}
 }
 
+// requestLease makes the requests of acquire, on a goroutine of its own.
 func (j *job) requestLease(ctx context.Context, c *client.Client) (*client.Lease, error) {
 	search, cancel := j.withWait(ctx)
 	defer cancel()
+
 	if err := j.connect(search, c); err != nil {
 		return nil, err
 	}
 	if time.Now().Before(j.waitEnd) {
 		lease, err := j.queue(ctx, c)
-		if !cli.Retryable(err) || errors.Is(err, leases.ErrHeld) || time.Duration(j.wait) >= j.conn.Timeout {
+		answered := !cli.Retryable(err) || errors.Is(err, leases.ErrHeld)
+		if answered || time.Duration(j.wait) >= j.conn.Timeout {
 			return lease, err
 		}
 	}
-	// A short --wait may end before any response.
+
+	// There is no time to queue, or a short --wait ended before any response. Ask without queueing.
 	return c.TryAcquire(search, j.name, j.leaseOptions()...)
 }
 
@@ -88,11 +106,15 @@ func (j *job) leaseOptions(more ...client.LeaseOption) []client.LeaseOption {
 	return append(more, client.WithLeaseOwner(j.holder))
 }
 
-// useTTL derives the limits again if the lease's domain has changed the default TTL.
+// useTTL derives the supervisor's limits from the granted TTL. Without --ttl, that can differ from
+// the default, because a domain (a group of leases with a delegate that grants them) may lower it.
 func (j *job) useTTL(ttl time.Duration) error {
 	if j.ttlSet {
 		return nil
-	} else if j.ttl = ttl; ttl < leases.MinCommandTTL {
+	}
+
+	j.ttl = ttl
+	if ttl < leases.MinCommandTTL {
 		return errs.Errorf(leases.ErrInvalid,
 			"domain %s allows a TTL of %v, but a command needs %v; raise the members' --max-delegated-ttl",
 			leases.DomainOf(j.name), ttl, leases.MinCommandTTL)
@@ -104,15 +126,17 @@ func (j *job) useTTL(ttl time.Duration) error {
 func (j *job) queue(ctx context.Context, c *client.Client) (*client.Lease, error) {
 	ctx, cancel := cli.WithFlagDeadline(ctx, j.waitEnd, time.Duration(j.wait), "--wait")
 	defer cancel()
+
+	explainLimit := clienthook.OnLimit(func(err error) { j.infof("%v; retrying", err) }).(client.LeaseOption)
 	queued := false
-	explain := clienthook.OnLimit(func(err error) { j.infof("%v; retrying", err) }).(client.LeaseOption)
-	return c.Acquire(ctx, j.name, j.leaseOptions(explain, client.OnQueued(func(position int) {
+	onQueued := client.OnQueued(func(position int) {
 		if !queued {
 			j.infof("waiting for lease %q at position %d in the queue", j.name, position)
 		}
 		queued = true
 		j.accepted.Store(true)
-	}))...)
+	})
+	return c.Acquire(ctx, j.name, j.leaseOptions(explainLimit, onQueued)...)
 }
 
 // connect waits for a serving node before the first acquire.
@@ -121,6 +145,7 @@ func (j *job) connect(ctx context.Context, c *client.Client) error {
 		return nil
 	}
 
+	// A node that has reached one of its limits refuses the request. Retry while --wait lasts.
 	info, err := c.Info(ctx)
 	for n := 0; errors.Is(err, leases.ErrExhausted) && time.Now().Before(j.waitEnd); n++ {
 		if !cli.Sleep(ctx, retry.Refused(n, time.Until(j.waitEnd))) {
@@ -160,14 +185,17 @@ func (j *job) connectEarly(ctx context.Context, c *client.Client, timeout time.D
 	return nil
 }
 
-// checkCluster follows the first response. It checks the addresses, and warns about a short TTL.
+// checkCluster completes the connection after the cluster's first response. It checks the addresses,
+// adds the cluster's identity to the command's environment, and warns about a short TTL.
 func (j *job) checkCluster(ctx context.Context, info leases.Info) error {
 	if err := cli.CheckAddrs(ctx, j.backend); err != nil {
 		return err
 	}
 
-	j.connected, j.connEnv = true, append(j.connEnv, jobcluster.Env(info.Cluster, j.conn.Addrs))
-	if leases.DomainOf(j.name) != "" { // its delegate renews it during takeovers and elections
+	j.connected = true
+	j.connEnv = append(j.connEnv, jobcluster.Env(info.Cluster, j.conn.Addrs))
+
+	if leases.DomainOf(j.name) != "" { // the domain's delegate renews the lease during takeovers and elections
 		return nil
 	}
 	if warning := cli.TTLWarning(info, j.ttl, j.limits.Grace); warning != "" {

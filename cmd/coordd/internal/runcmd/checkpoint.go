@@ -20,6 +20,11 @@ import (
 	"github.com/coordd/coordd/vclock/checkpoints"
 )
 
+// With --checkpoint-dir, a command keeps its state in a directory, and coordd stores that directory
+// in the cluster as a checkpoint, so that the lease's next holder can continue on another machine.
+// This file has the flags, and the steps of a term that restore the directory and save it for the
+// last time. Type saver does the copying.
+
 const (
 	// dirKey is the default checkpoint name for --checkpoint-dir.
 	dirKey = "dir"
@@ -33,16 +38,17 @@ const _ = uint(checkpoints.MaxValue - savedir.MaxBytes)
 // dirFlags holds --checkpoint-dir and its related flags.
 type dirFlags struct {
 	path    string // empty if checkpointing is off
-	absPath string // for an operator; check sets it, because that may hang under the lease
+	absPath string // for messages; check sets it early, because finding it could hang under the lease
 	key     cli.KeyFlag
 	restore flagset.Choice
-	wait    time.Duration
+	wait    time.Duration // --restore-wait
 	confirm cli.ConfirmFlag
 }
 
+// The values of --restore.
 const (
-	restoreComplete = "complete"
-	restoreAny      = "any"
+	restoreComplete = "complete" // require a read that cannot have missed a confirmed save
+	restoreAny      = "any"      // after --restore-wait, accept state that may be older
 )
 
 func (f *dirFlags) register(fs *pflag.FlagSet) {
@@ -68,6 +74,7 @@ func (f *dirFlags) validate(lease string, given func(flag string) bool) error {
 	if f.wait <= 0 {
 		return cli.Usagef("invalid --restore-wait %v: want more than 0s", f.wait)
 	}
+
 	_, err := f.key.Key(lease)
 	return err
 }
@@ -80,6 +87,7 @@ func (f *dirFlags) check() (err error) {
 	if err := savedir.Check(f.path); err != nil {
 		return cli.Usagef("--checkpoint-dir %s: %w", f.path, err)
 	}
+
 	f.absPath, err = filepath.Abs(f.path)
 	return err
 }
@@ -96,27 +104,30 @@ func (j *job) restore(c *client.Client, lease *client.Lease) (s *saver, err erro
 		return err
 	})
 
-	switch {
-	case sig != 0:
+	if sig != 0 {
 		s.close()
 		return nil, j.interruptedBeforeStart(sig)
-	case err != nil:
+	}
+	if err != nil {
 		return nil, cli.Exit(cli.ExitCode(err), fmt.Errorf("run %s: restore %s: %w", j.name, j.dir.path, err))
 	}
 	return s, nil
 }
 
-// interruptedBeforeStart records a signal that arrived between the grant and the command's start.
+// interruptedBeforeStart records a signal that arrived before the command's start, and returns the
+// exit error.
 func (j *job) interruptedBeforeStart(sig unix.Signal) error {
 	j.stopOn(sig)
-	return j.routineExit(128+int(sig), fmt.Errorf("interrupted by %s before the command for lease %q started",
+	return j.routineExit(signalExitCode(sig), fmt.Errorf("interrupted by %s before the command for lease %q started",
 		unix.SignalName(sig), j.name))
 }
 
+// openSaver opens, locks and restores the directory.
 func (j *job) openSaver(ctx context.Context, c *client.Client, lease *client.Lease) (*saver, error) {
 	var dir *savedir.Dir
 	err := j.disk.do(0, func() (err error) {
-		if dir, err = savedir.Open(j.dir.path); err != nil {
+		dir, err = savedir.Open(j.dir.path)
+		if err != nil {
 			return cli.Exit(cli.ExitUsage, err)
 		}
 		return nil
@@ -127,10 +138,11 @@ func (j *job) openSaver(ctx context.Context, c *client.Client, lease *client.Lea
 
 	dir.OnProgress(j.disk.progress)
 	s := &saver{job: j, dir: dir, clock: clock.System()}
-	if err = s.lock(ctx); err == nil {
-		err = s.restore(ctx, c, lease.Token(), lease.Proof())
+	if err := s.lock(ctx); err != nil {
+		s.close()
+		return nil, err
 	}
-	if err != nil {
+	if err := s.restore(ctx, c, lease.Token(), lease.Proof()); err != nil {
 		s.close()
 		return nil, err
 	}
@@ -142,9 +154,11 @@ func (j *job) saveBriefly(s *saver) error {
 	if s == nil {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeoutCause(context.Background(), finalSaveTimeout,
 		fmt.Errorf("timed out after %v", finalSaveTimeout))
 	defer cancel()
+
 	sig, err := j.interruptible(ctx, s.saveFinal)
 	j.stopping = j.stopping || sig != 0
 	j.interrupted = j.interrupted || sig == unix.SIGINT
@@ -157,6 +171,7 @@ func (j *job) saveWhileHeld(lease *client.Lease, s *saver) error {
 	if s == nil {
 		return nil
 	}
+
 	const warning = "saving the final state first; repeat the signal to give up and pause the job"
 	return j.untilRepeatedSignal(lease.Context(), warning, func(ctx context.Context) error {
 		return reportIfSlow(ctx, s.saveFinal, func(err error) {
@@ -183,6 +198,7 @@ func (j *job) withSaveError(err, saveErr error) error {
 		j.warnf("%s", errs.OneLine(saveErr))
 		return err
 	}
+
 	err = cli.Exit(cli.ExitUnsaved, saveErr)
 	if j.interrupted {
 		err = cli.Interrupted(err)
@@ -190,14 +206,17 @@ func (j *job) withSaveError(err, saveErr error) error {
 	return err
 }
 
-// interruptible runs do and cancels it on a termination signal. It returns that signal, or 0. A drain first gives
-// do up to --timeout, so that it does not wait for the end of an outage.
+// interruptible runs do, cancels it on a termination signal, and always waits for it to return. It
+// returns that signal, or 0. If the signal starts a drain (see drainState), do first gets up to
+// --timeout to finish; the limit keeps the drain from waiting for the end of an outage.
 func (j *job) interruptible(ctx context.Context, do func(context.Context) error) (ended syscall.Signal, err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	done := make(chan error, 1)
 	go func() { done <- do(ctx) }()
-	var giveUp <-chan time.Time
+
+	var giveUp <-chan time.Time // set when a drain starts
 	for {
 		select {
 		case err := <-done:

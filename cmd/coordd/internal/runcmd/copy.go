@@ -15,7 +15,8 @@ import (
 	"github.com/coordd/coordd/internal/version"
 )
 
-// NewCopyTo returns the copy-to command.
+// NewCopyTo returns the copy-to command. It exists because an init container may have no shell or cp
+// with which to put this binary on a volume that the job's container shares.
 func NewCopyTo() *cobra.Command {
 	var out cli.Output
 	return out.Register(&cobra.Command{
@@ -37,6 +38,7 @@ a job can use coordd run without having coordd in its image.`,
 	})
 }
 
+// CopiedView is the output of coordd copy-to.
 type CopiedView struct {
 	Path    string `json:"path"`
 	Bytes   int64  `json:"bytes"`
@@ -49,12 +51,14 @@ func (v CopiedView) WriteText(w io.Writer) {
 
 // copyTo copies the running binary into an existing directory.
 func copyTo(dir string) (CopiedView, error) {
-	switch info, err := os.Stat(dir); {
-	case errors.Is(err, fs.ErrNotExist):
+	info, err := os.Stat(dir)
+	if errors.Is(err, fs.ErrNotExist) {
 		return CopiedView{}, cli.Usagef("directory %s does not exist; create it or mount the volume", dir)
-	case err != nil:
+	}
+	if err != nil {
 		return CopiedView{}, fmt.Errorf("copy coordd: %w", err)
-	case !info.IsDir():
+	}
+	if !info.IsDir() {
 		return CopiedView{}, cli.Usagef("%s is not a directory", dir)
 	}
 
@@ -64,7 +68,8 @@ func copyTo(dir string) (CopiedView, error) {
 	}
 
 	view := CopiedView{Path: filepath.Join(dir, "coordd"), Release: version.Release}
-	if view.Bytes, err = copyProgram(self, view.Path); err != nil {
+	view.Bytes, err = copyProgram(self, view.Path)
+	if err != nil {
 		return CopiedView{}, fmt.Errorf("copy coordd: %w", err)
 	}
 	return view, nil
@@ -77,6 +82,8 @@ func copyProgram(from, to string) (bytes int64, err error) {
 		return 0, err
 	}
 	defer program.Close()
+
+	// Write a temporary file and rename it, so that nobody can execute a partial copy.
 	tmp, err := os.CreateTemp(filepath.Dir(to), ".coordd-*")
 	if err != nil {
 		return 0, err
@@ -87,7 +94,9 @@ func copyProgram(from, to string) (bytes int64, err error) {
 			os.Remove(tmp.Name())
 		}
 	}()
-	if bytes, err = io.Copy(tmp, program); err != nil {
+
+	bytes, err = io.Copy(tmp, program)
+	if err != nil {
 		return 0, err
 	}
 	if err := cmp.Or(tmp.Chmod(0o755), tmp.Sync(), tmp.Close()); err != nil {

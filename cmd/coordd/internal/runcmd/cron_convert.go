@@ -19,6 +19,8 @@ type convertView struct {
 
 func (v convertView) WriteText(w io.Writer) { fmt.Fprint(w, v.Crontab) }
 
+// convert implements coordd cron --convert. It prints an ordinary crontab in the form that --file
+// needs, with a name above each job and notes on what the user has to decide. The file is unchanged.
 func (f *cronFile) convert(cmd *cobra.Command) error {
 	text, err := f.read()
 	if err != nil {
@@ -28,7 +30,8 @@ func (f *cronFile) convert(cmd *cobra.Command) error {
 		return cli.Usagef("--file %s is empty; give a crontab, and send the output to another file", f.path)
 	}
 
-	return f.output.Print(cmd.OutOrStdout(), convertView{crontab.Convert(string(text), hostZone())})
+	converted := crontab.Convert(string(text), hostZone())
+	return f.output.Print(cmd.OutOrStdout(), convertView{Crontab: converted})
 }
 
 // hostZone returns the name of the zone that cron uses, or a placeholder. This process's TZ does not affect cron.

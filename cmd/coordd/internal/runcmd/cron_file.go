@@ -17,7 +17,12 @@ import (
 	"github.com/coordd/coordd/internal/errs"
 )
 
-// cronFile makes schedulers from the crontab in --file.
+// checkedTimes is how many of each job's next times --check prints.
+const checkedTimes = 3
+
+// cronFile makes a scheduler (a cronJob) for each job of the crontab in --file. The flags of the
+// command line are the defaults for all jobs, and the comment that names a job can override them.
+// A schedulerGroup runs the schedulers, and loads the file again at each SIGHUP.
 type cronFile struct {
 	path     string
 	stdin    io.Reader // for the path -
@@ -57,23 +62,27 @@ func (f *cronFile) read() (text []byte, err error) {
 }
 
 // load returns a scheduler for each job, in the file's order. It prints each bad line to stderr.
-func (f *cronFile) load(stderr io.Writer) (all []*cronJob, _ error) {
+func (f *cronFile) load(stderr io.Writer) ([]*cronJob, error) {
 	text, err := f.read()
 	if err != nil {
 		return nil, err
 	}
 
+	// Try a job without flags first, so that an error in the command line is not blamed on the file.
 	daily, err := f.newScheduler(crontab.Job{Name: "any", Schedule: "@daily"})
-	if err != nil { // the command line is at fault
+	if err != nil {
 		return nil, err
 	}
 
+	var all []*cronJob
 	warnings, problems := crontab.Parse(f.path, string(text), func(entry crontab.Job) error {
 		s, err := f.newScheduler(entry)
 		if err != nil {
 			return fmt.Errorf("job %s: %w", entry.Name, err)
 		}
-		if s.dir.path != "" && slices.ContainsFunc(all, func(o *cronJob) bool { return o.dir.path == s.dir.path }) {
+
+		sameDir := func(other *cronJob) bool { return other.dir.path == s.dir.path }
+		if s.dir.path != "" && slices.ContainsFunc(all, sameDir) {
 			return fmt.Errorf("another job has --checkpoint-dir %s; give each job its own", s.dir.path)
 		}
 		all = append(all, s)
@@ -91,10 +100,15 @@ func (f *cronFile) load(stderr io.Writer) (all []*cronJob, _ error) {
 		return nil, cli.Usagef("%s is not valid", f.path)
 	}
 
-	otherZone := daily.schedule.ZoneWarning(time.Now(), true) != ""
-	if slices.ContainsFunc(all, func(s *cronJob) bool {
-		return lookupEnv(s.entry.Env, "CRON_TZ") == "" && (otherZone || lookupEnv(s.entry.Env, "TZ") != "")
-	}) {
+	// Unlike cron, schedules default to UTC. Warn if a job's author may have meant another zone.
+	hostNotUTC := daily.schedule.ZoneWarning(time.Now(), true) != ""
+	mayExpectLocalTime := func(s *cronJob) bool {
+		if lookupEnv(s.entry.Env, "CRON_TZ") != "" {
+			return false
+		}
+		return hostNotUTC || lookupEnv(s.entry.Env, "TZ") != ""
+	}
+	if slices.ContainsFunc(all, mayExpectLocalTime) {
 		fmt.Fprintf(stderr, "coordd: schedules are in UTC, not local time; start %s with CRON_TZ=ZONE or CRON_TZ=UTC\n",
 			f.path)
 	}
@@ -103,18 +117,23 @@ func (f *cronFile) load(stderr io.Writer) (all []*cronJob, _ error) {
 
 // newScheduler applies a job's flags to the defaults.
 func (f *cronFile) newScheduler(entry crontab.Job) (*cronJob, error) {
+	// Bind a new flag set to o. Registering resets o, so the defaults are copied in afterwards.
 	var o cronOptions
-	var cmd, process cobra.Command
+	var cmd cobra.Command
 	fs := cmd.Flags()
 	o.register(fs)
 	o = *f.defaults
+
 	err := fs.Parse(entry.Flags)
 	if err != nil {
 		return nil, cli.FlagError(&cmd, err)
-	} else if fs.NArg() > 0 {
+	}
+	if fs.NArg() > 0 {
 		return nil, fmt.Errorf("unexpected %q after the name; quote a value that has spaces", fs.Arg(0))
 	}
 
+	// All jobs share the site and the connection of the process, so a job cannot set their flags.
+	var process cobra.Command
 	new(cli.ClientFlags).Register(process.Flags())
 	fs.Visit(func(flag *pflag.Flag) {
 		if flag.Name == "site" || process.Flag(flag.Name) != nil {
@@ -124,20 +143,24 @@ func (f *cronFile) newScheduler(entry crontab.Job) (*cronJob, error) {
 	if err != nil {
 		return nil, err
 	}
-	if dir := &o.run.dir.path; *dir != "" && !filepath.IsAbs(*dir) {
-		*dir = filepath.Join(entry.Dir, *dir)
+
+	if dir := o.run.dir.path; dir != "" && !filepath.IsAbs(dir) {
+		o.run.dir.path = filepath.Join(entry.Dir, dir)
 	}
 
 	// The checkpoint flags may be defaults, although only some jobs have a directory.
 	changed := func(flag string) bool {
-		return fs.Changed(flag) || f.flags.Changed(flag) && !slices.Contains(checkpointDirFlags, flag)
+		inherited := f.flags.Changed(flag) && !slices.Contains(checkpointDirFlags, flag)
+		return fs.Changed(flag) || inherited
 	}
 
 	s, err := o.newScheduler(entry.Name, entry.Schedule, []string{entry.Shell, "-c", entry.Command}, changed)
-	if err == nil {
-		s.entry = entry
+	if err != nil {
+		return nil, err
 	}
-	return s, err
+
+	s.entry = entry
+	return s, nil
 }
 
 // checkView is the output of --check.
@@ -160,9 +183,11 @@ func (v checkView) WriteText(w io.Writer) {
 			"command", j.Command, "input", j.Input, "warning", j.Warning)
 		fmt.Fprintln(w)
 	}
+
 	fmt.Fprintln(w, "the file is valid")
 }
 
+// check validates the file and prints each job's next times. It does not contact the cluster.
 func (f *cronFile) check(cmd *cobra.Command) error {
 	all, err := f.load(cmd.ErrOrStderr())
 	if err != nil {
@@ -171,8 +196,14 @@ func (f *cronFile) check(cmd *cobra.Command) error {
 
 	view := checkView{Jobs: []checkedJob{}}
 	for _, s := range all {
-		j := checkedJob{s.name, s.entry.Schedule, nil, s.entry.Command, s.entry.Input, s.schedule.Warning()}
-		for at := s.schedule.Next(time.Now()); len(j.Next) < 3; at = s.schedule.Next(at) {
+		j := checkedJob{
+			Name:     s.name,
+			Schedule: s.entry.Schedule,
+			Command:  s.entry.Command,
+			Input:    s.entry.Input,
+			Warning:  s.schedule.Warning(),
+		}
+		for at := s.schedule.Next(time.Now()); len(j.Next) < checkedTimes; at = s.schedule.Next(at) {
 			j.Next = append(j.Next, at.In(s.schedule.Location()).Format(time.RFC3339))
 		}
 		view.Jobs = append(view.Jobs, j)

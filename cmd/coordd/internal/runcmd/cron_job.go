@@ -18,13 +18,16 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
-// cronJob is the scheduler.Worker that runs a command, and stops at a signal.
+// cronJob is one job of coordd cron. It connects package scheduler, which decides which key (a
+// scheduled time or a trigger) to run and when, with job, which runs the command under the lease.
+// It does so by implementing scheduler.Worker. The scheduler waits and calls the cluster through
+// that interface, which lets the job handle signals meanwhile.
 type cronJob struct {
 	job
 	policy  scheduler.Policy
 	hooks   hookFlags
 	group   *scheduler.Group // the jobs of a file share one; otherwise loop starts it
-	started time.Time        // if zero, the first call of loop counts
+	started time.Time        // when this process took on the job; if zero, loop sets it
 
 	client    *client.Client
 	scheduler *scheduler.Scheduler     // keeps its place in the schedule if loop is called again
@@ -42,6 +45,7 @@ func (j *cronJob) loop(ctx context.Context, c *client.Client) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
+	// A job without a crontab is alone in its process, and sends its own heartbeats.
 	if j.group == nil {
 		j.group = scheduler.NewGroup(clienthook.Of(c), j.owner())
 		go j.group.SendHeartbeats(ctx, j.warnf)
@@ -56,6 +60,7 @@ func (j *cronJob) loop(ctx context.Context, c *client.Client) error {
 	}
 
 	defer j.awaitHooks()
+
 	if err := j.scheduler.Run(ctx); err != nil {
 		return err
 	}
@@ -64,7 +69,8 @@ func (j *cronJob) loop(ctx context.Context, c *client.Client) error {
 	return j.routineExit(0, nil)
 }
 
-// definition leaves out the flags that may differ by site on purpose, such as hooks, directories and the TTL.
+// definition returns a checksum of the job, which reveals sites that define it differently. It
+// leaves out the flags that may differ on purpose, such as hooks, directories and the TTL.
 func (j *cronJob) definition() uint32 {
 	work := slices.Concat(j.argv, []string{j.entry.Input}, j.entry.Env)
 	return scheduler.Definition(j.schedule.Schedule, j.policy, j.atMost, work...)
@@ -94,20 +100,24 @@ func (j *cronJob) awaitHooks() {
 	}
 }
 
-// updateHookEnv must follow each call that may open the first session, which adds to connEnv.
+// updateHookEnv publishes connEnv to the hooks. It must follow each call that may open the first
+// session, because that adds to connEnv.
 func (j *cronJob) updateHookEnv() {
 	env := slices.Clone(j.connEnv)
 	j.hookEnv.Store(&env)
 }
 
+// Stopping reports whether a signal has asked the job to stop.
 func (j *cronJob) Stopping() bool { return j.stopping }
 
+// Connect tries to open the first session, and reports whether there has been one.
 func (j *cronJob) Connect(ctx context.Context) (bool, error) {
 	err := j.connectEarly(ctx, j.client, j.conn.Timeout)
 	j.updateHookEnv()
 	return j.connected, err
 }
 
+// Wait calls f, and cancels it if a signal stops the job.
 func (j *cronJob) Wait(ctx context.Context, f func(context.Context)) {
 	sig, _ := j.interruptible(ctx, func(ctx context.Context) error {
 		f(ctx)
@@ -118,10 +128,12 @@ func (j *cronJob) Wait(ctx context.Context, f func(context.Context)) {
 	}
 }
 
+// Call makes a request to the cluster. It reports delays, and ends at a signal.
 func (j *cronJob) Call(ctx context.Context, f func(context.Context) error) error {
 	return j.callBeforeStart(ctx, f)
 }
 
+// Attempt runs one term for a key, as coordd run --once would.
 func (j *cronJob) Attempt(ctx context.Context, a scheduler.Attempt) scheduler.Result {
 	j.once.key = a.Key
 	j.once.trigger = a.Trigger
@@ -142,8 +154,9 @@ func (j *cronJob) Attempt(ctx context.Context, a scheduler.Attempt) scheduler.Re
 		t.err = nil
 	}
 
+	// Two failures would repeat at every later time, so they end the scheduler.
 	flagsRefused := t.outcome == notStarted && code == cli.ExitUsage && !j.accepted.Load()
-	outputClosed := code == 128+int(unix.SIGPIPE) && isBrokenPipe(os.Stdout)
+	outputClosed := code == signalExitCode(unix.SIGPIPE) && isBrokenPipe(os.Stdout)
 	return scheduler.Result{Outcome: t.outcome, Run: j.attempt, Err: t.err, Fatal: flagsRefused || outputClosed}
 }
 

@@ -12,8 +12,12 @@ import (
 // otherwise be held forever, and the result never be recorded.
 const diskTimeout = 15 * time.Second
 
-// diskCalls runs file operations one at a time, and stops waiting for one that hangs. It is not safe for concurrent
-// use. Its errors match leases.ErrUnavailable.
+// diskCalls protects a job from a file system that hangs, such as a network mount whose server is
+// gone. A blocked system call cannot be canceled, so each operation runs on its own goroutine, and
+// the caller stops waiting if it makes no progress. Until that operation has returned, all others
+// fail with errDiskHung, so that at most one runs at a time.
+//
+// Except for progress, its methods are not safe for concurrent use.
 type diskCalls struct {
 	progressed atomic.Bool     // set by the operation
 	hung       <-chan struct{} // closed when the operation that timed out has returned; nil if there is none
@@ -26,6 +30,7 @@ func (d *diskCalls) check() error {
 	if d.hung == nil {
 		return nil
 	}
+
 	select {
 	case <-d.hung:
 		d.hung = nil
@@ -52,7 +57,10 @@ func (d *diskCalls) do(extra time.Duration, op func() error) error {
 		err = op()
 	}()
 
-	for idle := time.Duration(0); idle < diskTimeout+extra; { // in seconds, so that a suspension counts as one
+	// Count ticks instead of reading the clock. If this process is suspended, the whole suspension
+	// then counts as one second, and is not mistaken for a hang.
+	var idle time.Duration
+	for idle < diskTimeout+extra {
 		select {
 		case <-done:
 			return err
@@ -74,6 +82,7 @@ func (d *diskCalls) close(release func() error) {
 		_ = d.do(0, release)
 		return
 	}
+
 	go func(hung <-chan struct{}) {
 		<-hung
 		_ = release()

@@ -16,13 +16,17 @@ const (
 	maxBackoff = 30 * time.Second
 )
 
-// campaign runs the command term after term, until a signal or a permanent error.
+// campaign implements --elect, which keeps one copy of a service running among several machines.
+// Each of them waits for the lease, runs the command while it holds it (a term), and then queues
+// again. That continues until a signal or a permanent error.
 func (j *job) campaign(ctx context.Context, c *client.Client) error {
-	for pause := minBackoff; ; {
+	pause := minBackoff
+	for {
 		t := j.term(ctx, c)
 		if t.last {
 			return t.err
 		}
+
 		now := j.now()
 		var wait time.Duration
 		wait, pause = backoff(pause, t)
@@ -44,11 +48,11 @@ func backoff(pause time.Duration, t term) (now, next time.Duration) {
 
 // logTermEnd reports the end of a term that is not the last.
 func (j *job) logTermEnd(t term, wait time.Duration) {
-	e, _ := errors.AsType[*cli.ExitError](t.err)
+	exit, _ := errors.AsType[*cli.ExitError](t.err)
 	switch {
-	case e == nil:
+	case exit == nil:
 		j.infof("run %s: command exited with code 0; campaigning again in %v", j.name, wait)
-	case e.Err != nil:
-		j.warnf("%s; campaigning again in %v", errs.OneLine(e.Err), wait)
+	case exit.Err != nil: // nil if --quiet suppresses the message
+		j.warnf("%s; campaigning again in %v", errs.OneLine(exit.Err), wait)
 	}
 }

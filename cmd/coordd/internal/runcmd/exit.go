@@ -15,11 +15,18 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
+// This file turns the ways in which a run can end into exit errors: errors that carry the exit code
+// of this process (see cli.Exit). The command's own code is passed on, and the codes for a signal
+// or a command that cannot be executed are those of a shell, so that scripts need no changes.
+
+// signalExitCode returns the code that a shell reports for a process that sig has killed.
+func signalExitCode(sig unix.Signal) int { return 128 + int(sig) }
+
 // acquireError returns the exit error for a failed acquire.
 func (j *job) acquireError(err error) error {
 	if sig, ok := errors.AsType[*cli.SignalError](err); ok {
 		j.stopOn(sig.Signal)
-		return j.routineExit(128+int(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired",
+		return j.routineExit(signalExitCode(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired",
 			unix.SignalName(sig.Signal), j.name))
 	}
 	if errors.Is(err, leases.ErrHeld) {
@@ -32,13 +39,14 @@ func (j *job) acquireError(err error) error {
 func (j *job) startError(err error) error {
 	code := cli.ExitInternal
 	hint := ""
-	switch execution, _ := errors.AsType[*exec.Error](err); {
+	_, execFailed := errors.AsType[*exec.Error](err)
+	switch {
 	case errors.Is(err, supervisor.ErrTooLate):
 		code = cli.ExitLost
-	case execution != nil && errors.Is(err, unix.ENOENT): // lookPath found the file itself
+	case execFailed && errors.Is(err, unix.ENOENT): // lookPath found the file itself
 		code = cli.ExitNotFound
 		hint = "; check the interpreter in its #! line, or its dynamic loader"
-	case execution != nil:
+	case execFailed:
 		code = cli.ExitNotExecutable
 		if errors.Is(err, unix.ENOEXEC) {
 			hint = "; check the binary's platform, or start the script with a line such as #!/bin/sh"
@@ -53,7 +61,7 @@ func (j *job) resultError(r supervisor.Result, lost error) error {
 	code, reason := j.classify(r)
 	err := fmt.Errorf("run %s: %s", j.name, reason)
 	switch {
-	case code == 0 && j.interrupted: // during --at-least
+	case code == 0 && j.interrupted: // Ctrl-C after the command's success, as during --at-least
 		return j.routineExit(code, nil)
 	case code == 0:
 		return nil
@@ -84,9 +92,10 @@ func (j *job) classify(r supervisor.Result) (code int, reason string) {
 	case r.TimedOut:
 		return cli.ExitLost, fmt.Sprintf("command terminated: ran longer than --at-most %v", j.atMost)
 	case r.SupervisorKilled:
-		return 128 + int(unix.SIGKILL), "command terminated: its supervisor process was killed"
+		return signalExitCode(unix.SIGKILL), "command terminated: its supervisor process was killed"
 	case r.Status.Signaled():
-		return 128 + int(r.Status.Signal()), fmt.Sprintf("command killed by %s", unix.SignalName(r.Status.Signal()))
+		sig := r.Status.Signal()
+		return signalExitCode(sig), fmt.Sprintf("command killed by %s", unix.SignalName(sig))
 	case r.Status.ExitStatus() != 0:
 		return r.Status.ExitStatus(), fmt.Sprintf("command exited with code %d", r.Status.ExitStatus())
 	}
@@ -94,16 +103,17 @@ func (j *job) classify(r supervisor.Result) (code int, reason string) {
 }
 
 // lookPath finds the command's executable as a shell would.
-func lookPath(command string) (path string, err error) {
-	path, err = exec.LookPath(command)
+func lookPath(command string) (string, error) {
+	path, err := exec.LookPath(command)
 	if err == nil || errors.Is(err, exec.ErrDot) { // respect a "." in PATH
 		return path, nil
 	}
 	if !strings.ContainsRune(command, filepath.Separator) {
+		// LookPath passes over a file that is not executable, but that case has its own exit code.
 		for _, dir := range filepath.SplitList(os.Getenv("PATH")) {
-			if info, e := os.Stat(filepath.Join(dir, command)); e == nil && info.Mode().IsRegular() {
-				return "", cli.Exit(cli.ExitNotExecutable, fmt.Errorf("command %s is not executable",
-					filepath.Join(dir, command)))
+			candidate := filepath.Join(dir, command)
+			if info, statErr := os.Stat(candidate); statErr == nil && info.Mode().IsRegular() {
+				return "", cli.Exit(cli.ExitNotExecutable, fmt.Errorf("command %s is not executable", candidate))
 			}
 		}
 		return "", cli.Exit(cli.ExitNotFound, fmt.Errorf("command %q not found in PATH", command))

@@ -15,7 +15,9 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
-// hookFlags holds the commands that report a job's results.
+// hookFlags holds the hooks of coordd cron: shell commands that report a job's results, for example
+// to a monitor. Package scheduler decides when to call them. A hook does not run under the job's
+// lease, and its failure is only logged. It learns about the run from environment variables.
 type hookFlags struct {
 	onFailure, onSuccess string
 }
@@ -49,17 +51,22 @@ func (j *cronJob) runHook(command string, e scheduler.Event) error {
 		shell, _ = lookPath(j.entry.Shell) // the scheduler has checked it
 	}
 
-	r := e.Run
+	run := e.Run
 	zone := j.schedule.Location()
+	env := append(slices.Concat(os.Environ(), *j.hookEnv.Load(), runEnv(run, e.TriggeredAt, zone)),
+		"COORDD_LEASE="+j.name,
+		"COORDD_RUN_OUTCOME="+string(run.Outcome),
+		"COORDD_RUN_EXIT_CODE="+fmt.Sprint(hookExitCode(run)),
+		"COORDD_RUN_SITE="+run.Owner.Site,
+		"COORDD_RUN_MESSAGE="+e.Message(j.name, zone))
+
+	// The supervisor expects a lease's deadline. A hook has none, so it gets one beyond its limits.
 	timeout := j.policy.HookTimeout
 	tree, err := j.startTree(supervisor.Command{
-		Path: shell, Args: []string{shell, "-c", command}, Detach: true,
-		Env: append(slices.Concat(os.Environ(), *j.hookEnv.Load(), runEnv(r, e.TriggeredAt, zone)),
-			"COORDD_LEASE="+j.name,
-			"COORDD_RUN_OUTCOME="+string(r.Outcome),
-			"COORDD_RUN_EXIT_CODE="+fmt.Sprint(hookExitCode(r)),
-			"COORDD_RUN_SITE="+r.Owner.Site,
-			"COORDD_RUN_MESSAGE="+e.Message(j.name, zone)),
+		Path:     shell,
+		Args:     []string{shell, "-c", command},
+		Env:      env,
+		Detach:   true,
 		Limits:   supervisor.Limits{MaxRuntime: timeout, Linger: timeout, Grace: time.Second},
 		Deadline: j.now().Add(2*timeout + time.Minute),
 	}, nil)

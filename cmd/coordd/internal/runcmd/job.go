@@ -40,42 +40,64 @@ const (
 	safeElections = 8
 )
 
-// job runs a command under a lease, either once or in each term of --elect.
+// job runs a command while it holds the lease of the same name.
+//
+// One turn at the lease is a term: acquire the lease, restore --checkpoint-dir, record the start of
+// an attempt, run the command, save the directory, record the result and release the lease. The
+// records exist only if the run has a key, which names work that should complete once (once.go).
+// coordd run has one term, --elect repeats terms (elect.go), and coordd cron starts one for each
+// attempt (cron_job.go).
+//
+// This process can be killed or suspended at any time, and the command must still end before the
+// lease passes to another holder. A separate supervisor process therefore runs the command and
+// enforces the lease's deadline. The job extends that deadline after each renewal.
+//
+// One goroutine drives a job, so no lock guards its fields. That goroutine also handles signals: a
+// step that may block runs on a helper goroutine, while the job's own waits for it or for a signal.
 type job struct {
 	runOptions
-	name    string
+	name    string // of the lease
 	argv    []string
 	stderr  io.Writer
-	path    string   // the command's executable
-	connEnv []string // see cli.ClientFlags.Env
-	holder  leases.Owner
-	entry   crontab.Job     // with --file
-	log     *jobLog         // with --file
+	path    string          // the command's executable; set by checkHost
+	holder  leases.Owner    // how other clients see this holder; set by checkHost
+	backend leases.Backend  // nil without a connection of its own
+	connEnv []string        // tells the command how to reach the cluster; see cli.ClientFlags.Env
 	copies  *sync.WaitGroup // the goroutines that copy the output of this process's commands
-	tail    *tail           // of the last command, with --keep-output
 	signals chan os.Signal
-	retire  chan syscall.Signal // see retired
-	drain   drainState
-	disk    diskCalls      // a saver uses it while there is one
-	attempt runs.Run       // with --once
-	zone    *time.Location // of that attempt's time
-	waitEnd time.Time      // when --wait ends for the current term
-	// startAttempt, if set, replaces clienthook.Client.StartRun.
+	disk    diskCalls // a saver uses it while there is one
+
+	// These are set only for a job of coordd cron --file.
+	entry  crontab.Job
+	log    *jobLog
+	retire chan syscall.Signal // see retired
+
+	// Only coordd cron sets these callbacks, and each may be nil. startAttempt replaces
+	// clienthook.Client.StartRun, expired is scheduler.Attempt.Expired, and onDrain is called when a
+	// drain begins.
 	startAttempt func(context.Context, *client.Client, *client.Lease) (runs.Run, bool, error)
-	expired      func() bool    // see scheduler.Attempt; may be nil
-	onDrain      func()         // called when a drain begins; may be nil
-	backend      leases.Backend // nil without a connection of its own
+	expired      func() bool
+	onDrain      func()
+
 	// Tests in virtual time set these to replace clock.System and supervisor.Start.
 	clock clock.Clock
 	spawn func(supervisor.Command) processTree
 
+	// These describe the current or the latest term.
+	waitEnd  time.Time      // when --wait ends
+	holding  bool           // the lease is granted
+	attempt  runs.Run       // the record of the attempt, if there is a key
+	zone     *time.Location // in which the command sees the attempt's scheduled time
+	tail     *tail          // the end of the command's output, with --keep-output
+	signaled bool           // the command got a signal that may have made it stop early
+	drain    drainState
+
+	// These carry over from one term to the next.
 	connected     bool        // a serving node has been found
 	accepted      atomic.Bool // an acquire was queued or granted, so the flags suited the cluster's settings
-	holding       bool        // the lease is granted
 	stopping      bool        // a signal asked the job to stop
-	firstSignal   time.Time   // during the final save or the record of the result
-	signaled      bool        // the last command got a signal that may have made it stop early
-	interrupted   bool        // by Ctrl-C
+	interrupted   bool        // that signal was SIGINT, as from Ctrl-C
+	firstSignal   time.Time   // when untilRepeatedSignal first saw a termination signal; zero before that
 	leaveToExpire bool        // the lease is left to expire instead of being released
 }
 
@@ -98,6 +120,7 @@ func (j *job) startTree(c supervisor.Command, keep *tail) (processTree, error) {
 	c.Dir = j.entry.Dir
 	c.Detach = c.Detach || j.log != nil
 	c.Warnf = func(format string, args ...any) { j.warnf("run %s: %s", j.name, fmt.Sprintf(format, args...)) }
+
 	switch {
 	case j.spawn != nil:
 		return j.spawn(c), nil
@@ -131,15 +154,19 @@ type term struct {
 }
 
 // checkHost finds the command, and checks its directories.
-func (j *job) checkHost() (err error) {
-	if j.path, err = lookPath(j.argv[0]); err != nil {
+func (j *job) checkHost() error {
+	var err error
+	j.path, err = lookPath(j.argv[0])
+	if err != nil {
 		return err
 	}
+
 	if j.entry.Dir != "" {
 		if err := unix.Access(j.entry.Dir+"/.", unix.X_OK); err != nil {
 			return fmt.Errorf("cannot enter HOME %s: %w", j.entry.Dir, err)
 		}
 	}
+
 	j.holder = j.owner()
 	return j.dir.check()
 }
@@ -156,7 +183,8 @@ func (j *job) run(ctx context.Context, loop func(context.Context, *client.Client
 		}
 	}
 
-	j.signals, j.copies = catchSignals(), new(sync.WaitGroup)
+	j.signals = catchSignals()
+	j.copies = new(sync.WaitGroup)
 	defer j.copies.Wait() // a slow reader gets all output, unless a signal ends this process
 	defer signal.Stop(j.signals)
 	return j.withClient(ctx, loop)
@@ -170,6 +198,7 @@ func (j *job) withClient(ctx context.Context, loop func(context.Context, *client
 		return err
 	}
 	defer conn.Close()
+
 	j.backend = conn
 	j.connEnv = j.conn.Env() // it reads the working directory, which must not hang under the lease
 	c := client.New(conn, client.WithOwner(j.owner()))
@@ -179,7 +208,9 @@ func (j *job) withClient(ctx context.Context, loop func(context.Context, *client
 
 // runTerms runs the terms that the flags of coordd run ask for.
 func (j *job) runTerms(ctx context.Context, c *client.Client) error {
-	defer j.warnIfScheduled(ctx)()
+	stopCheck := j.warnIfScheduled(ctx)
+	defer stopCheck()
+
 	switch {
 	case j.elect:
 		return j.campaign(ctx, c)
@@ -196,11 +227,15 @@ func (j *job) term(ctx context.Context, c *client.Client) term {
 	for pause := minBackoff; ; pause = min(2*pause, maxBackoff) {
 		t := j.try(ctx, c)
 		left := time.Until(j.waitEnd)
-		if t.outcome != notStarted || t.last || j.elect || left <= 0 {
+		retryable := t.outcome == notStarted && !t.last
+		if !retryable || j.elect || left <= 0 { // with --elect, campaign retries
 			return t
 		}
+
 		j.infof("%s; retrying", errs.OneLine(t.err))
-		if sig := j.idle(j.now().Add(min(pause/2+rand.N(pause/2), left)), nil); sig != 0 {
+		now := j.now()
+		jittered := pause/2 + rand.N(pause/2)
+		if sig := j.idle(now.Add(min(jittered, left)), nil); sig != 0 {
 			return term{err: j.interruptedBeforeStart(sig), last: true}
 		}
 	}
@@ -215,10 +250,13 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 
 	lease, err := j.acquire(ctx, c)
 	defer j.release(ctx, lease)
+
 	if errors.Is(err, leases.ErrHeld) {
 		return term{outcome: held, err: j.acquireError(err), last: true}
-	} else if err != nil {
-		// A new policy or leader may be at fault, and the job must not be left without its standby.
+	}
+	if err != nil {
+		// If the cluster has accepted the same request before, a new policy or leader may be at
+		// fault. Giving up would leave the job without this standby.
 		retry := j.accepted.Load() && errors.Is(err, leases.ErrInvalid)
 		return term{err: j.acquireError(err), last: !retry, failed: retry}
 	}
@@ -230,12 +268,17 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 
 	j.holding = true
 	defer func() { j.holding = false }()
+
 	if j.elect {
 		j.infof("run %s: elected with token %v", j.name, lease.Token())
 	}
-	if isCompleted, err := j.checkBeforeRestore(c, lease); err != nil {
+
+	// Restore the directory, unless the command is not going to run.
+	isCompleted, err := j.checkBeforeRestore(c, lease)
+	if err != nil {
 		return j.failedToStart(lease, err)
-	} else if isCompleted {
+	}
+	if isCompleted {
 		return term{outcome: skipped, err: j.skipError()}
 	}
 
@@ -244,9 +287,12 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		return j.failedToStart(lease, err)
 	}
 
+	// Record the attempt. From here on, a SIGTERM may let the run finish; see drainState.
 	j.drain.allowed = j.drainLimit > 0
 	defer func() { j.drain = drainState{} }()
-	if execute, err := j.startRun(c, lease); !execute {
+
+	execute, err := j.startRun(c, lease)
+	if !execute {
 		s.close()
 		if err != nil {
 			return j.failedToStart(lease, err)
@@ -254,6 +300,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		return term{outcome: skipped, err: j.skipError()}
 	}
 
+	// Run the command, and save the directory in the background meanwhile.
 	s.start()
 	result, startTime, err := j.execute(c, lease)
 	s.stop()
@@ -262,6 +309,14 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 		return j.failedToExecute(c, lease, err)
 	}
 
+	return j.finishTerm(c, lease, s, result, startTime)
+}
+
+// finishTerm saves the final state of a command that has run, records its result and waits for
+// --at-least. It closes s.
+func (j *job) finishTerm(
+	c *client.Client, lease *client.Lease, s *saver, result supervisor.Result, startTime clock.Instant,
+) term {
 	ran := j.now().Sub(startTime)
 	lost := lease.Err()
 	if result.Lost && lost == nil { // the command was terminated ahead of the deadline
@@ -274,10 +329,17 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 
 	outcome, saveErr := j.saveAndFinish(c, lease, s, result)
 	j.holdUntil(lease, startTime.Add(j.atLeast))
+
 	code, _ := j.classify(result)
+	unsuccessful := code != 0 || saveErr != nil
+	terminated := result.Lost || result.TimedOut
+	err := j.withSaveError(j.resultError(result, lost), saveErr)
 	return term{
-		outcome: outcome, err: j.withSaveError(j.resultError(result, lost), saveErr), last: j.stopping,
-		failed: (code != 0 || saveErr != nil) && !result.Lost && !result.TimedOut, ran: ran,
+		outcome: outcome,
+		err:     err,
+		last:    j.stopping,
+		failed:  unsuccessful && !terminated,
+		ran:     ran,
 	}
 }
 
@@ -291,7 +353,8 @@ func (j *job) failedToExecute(c *client.Client, lease *client.Lease, cause error
 		return term{err: err, last: j.stopping}
 	}
 
-	_ = j.recordResult(c, lease, j.failure(cli.ExitCode(err), errs.OneLine(err))) // or it counts as interrupted
+	// Without a result, the attempt would count as interrupted.
+	_ = j.recordResult(c, lease, j.failure(cli.ExitCode(err), errs.OneLine(err)))
 	return term{outcome: failed, err: err, last: true}
 }
 
@@ -321,22 +384,33 @@ func (j *job) execute(
 		j.tail = new(tail)
 	}
 
+	env := append(slices.Concat(os.Environ(), j.connEnv, j.onceEnv()),
+		"COORDD_LEASE="+j.name,
+		"COORDD_SITE="+j.site,
+		"COORDD_FENCING_TOKEN="+lease.Token().String(),
+		"COORDD_PROOF="+lease.Proof().String())
 	tree, err := j.startTree(supervisor.Command{
-		Path: j.path, Args: j.argv, Input: j.entry.Input,
-		Env: append(slices.Concat(os.Environ(), j.connEnv, j.onceEnv()),
-			"COORDD_LEASE="+j.name,
-			"COORDD_SITE="+j.site,
-			"COORDD_FENCING_TOKEN="+lease.Token().String(),
-			"COORDD_PROOF="+lease.Proof().String()),
-		Limits: j.limits, Deadline: lease.Deadline(),
+		Path:     j.path,
+		Args:     j.argv,
+		Input:    j.entry.Input,
+		Env:      env,
+		Limits:   j.limits,
+		Deadline: lease.Deadline(),
 	}, j.tail)
 	if err != nil {
-		return result, startTime, err
+		return supervisor.Result{}, 0, err
 	}
 
 	startTime = j.now()
+	return j.watch(c, lease, tree), startTime, nil
+}
+
+// watch passes renewals, the loss of the lease and signals on to a running command, and shares the
+// terminal with it. It returns when all of the command's processes have exited.
+func (j *job) watch(c *client.Client, lease *client.Lease, tree processTree) supervisor.Result {
 	tty := j.commandTerminal()
 	tty.offer(tree.Group())
+
 	forwarded := map[syscall.Signal]bool{}
 	forward := func(sig syscall.Signal) {
 		forwarded[sig] = true
@@ -346,29 +420,33 @@ func (j *job) execute(
 		}
 	}
 
-	var overdue <-chan time.Time
-	for stop, reported := lease.Done(), false; ; {
+	var overdue <-chan time.Time // fires if the next renewal is late
+	reported := false            // the user has been told that it is late
+	leaseLost := lease.Done()
+	for {
 		select {
 		case <-lease.Renewed():
 			tree.Extend(lease.Deadline())
 			if reported {
 				j.infof("run %s: the lease is renewed again", j.name)
 			}
-			// A leader change or takeover ends sooner, and SIGTERM comes later.
+
+			// Warn when two fifths of the TTL are left. A routine leader change or takeover ends
+			// before that, and the command gets SIGTERM only after it.
 			overdue = time.After(lease.Deadline().Sub(j.now()) - j.ttl*2/5)
 			reported = false
 		case <-overdue:
 			reported = j.reportOverdue(c, lease)
-		case <-stop:
+		case <-leaseLost:
 			if isBroken(lease.Err()) {
 				tree.Terminate()
 			} else {
 				tree.Kill()
 			}
-			stop = nil
+			leaseLost = nil // handle it only once
 		case s := <-j.signals:
 			sig := s.(syscall.Signal)
-			if sig == unix.SIGTTIN {
+			if sig == unix.SIGTTIN { // another process of this group, such as a pager, wants the terminal
 				tty.reclaim(tree.Group())
 				continue
 			}
@@ -384,9 +462,10 @@ func (j *job) execute(
 		case sig := <-tree.Stopped():
 			tty.onStop(tree, sig)
 		case <-tree.Done():
-			result = tree.Wait()
-			j.recordSignals(result, tty.close(tree.Group(), result, forwarded), forwarded)
-			return result, startTime, nil
+			result := tree.Wait()
+			typed := tty.close(tree.Group(), result, forwarded)
+			j.recordSignals(result, typed, forwarded)
+			return result
 		}
 	}
 }
@@ -396,15 +475,20 @@ func (j *job) commandTerminal() *terminal {
 	if j.log != nil {
 		return nil
 	}
-	// Without Result.Signal, only this process can notice a Ctrl-C that the command catches.
-	return openTerminal(inPipeline() || j.once.key != "" && runtime.GOOS != "linux" || j.elect)
+
+	// Without Result.Signal, which needs Linux, only this process can notice a Ctrl-C that the
+	// command catches. A run with a key has to notice it, or the key would count as completed.
+	mustSeeInterrupt := j.once.key != "" && runtime.GOOS != "linux"
+	onDemand := inPipeline() || mustSeeInterrupt || j.elect
+	return openTerminal(onDemand)
 }
 
 // recordSignals records whether a signal ended the command. typed is the one from the terminal, or 0.
 func (j *job) recordSignals(result supervisor.Result, typed syscall.Signal, forwarded map[syscall.Signal]bool) {
 	j.interrupted = typed == unix.SIGINT
-	stopped := typed != 0 || endsJob(forwarded, result.Status) ||
-		j.once.key != "" && result.Signal == unix.SIGINT
+
+	keyInterrupted := j.once.key != "" && result.Signal == unix.SIGINT
+	stopped := typed != 0 || endsJob(forwarded, result.Status) || keyInterrupted
 	j.stopping = j.stopping || stopped
 	j.signaled = stopped || forwarded[unix.SIGHUP] || result.Signal != 0
 }
@@ -415,8 +499,10 @@ func (j *job) reportOverdue(c *client.Client, lease *client.Lease) bool {
 	if lease.Err() != nil || left <= 0 {
 		return false
 	}
-	j.infof("run %s: the command gets SIGTERM in %v unless the lease is renewed: %s", j.name,
-		left.Round(100*time.Millisecond), errs.OneLine(cmp.Or(j.renewErr(c, lease), errors.New("no response"))))
+
+	reason := cmp.Or(j.renewErr(c, lease), errors.New("no response"))
+	j.infof("run %s: the command gets SIGTERM in %v unless the lease is renewed: %s",
+		j.name, left.Round(100*time.Millisecond), errs.OneLine(reason))
 	return true
 }
 
@@ -443,6 +529,7 @@ func (j *job) holdUntil(lease *client.Lease, until clock.Instant) {
 		j.infof("run %s: command exited; keeping the lease for %v (--at-least %v)",
 			j.name, left.Round(time.Millisecond), j.atLeast)
 		j.stopOn(j.idle(until, lease.Done()))
+
 		lost := lease.Err()
 		if lost != nil {
 			j.warnf("run %s: lease lost before --at-least %v elapsed: %s", j.name, j.atLeast, errs.OneLine(lost))
@@ -468,6 +555,7 @@ func (j *job) idle(until clock.Instant, stop <-chan struct{}) (sig syscall.Signa
 	done := make(chan struct{})
 	timer := clock.AfterFunc(cmp.Or(j.clock, clock.System()), until, func() { close(done) })
 	defer timer.Stop()
+
 	for {
 		select {
 		case <-done:
@@ -492,10 +580,12 @@ func (j *job) release(ctx context.Context, lease *client.Lease) {
 	if lease == nil || j.leaveToExpire {
 		return
 	}
+
 	// After the deadline there is nothing to release.
 	timeout := min(cli.ReleaseTimeout, lease.Deadline().Sub(j.now()))
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
+
 	if err := lease.Release(ctx); errors.Is(err, leases.ErrUnknownOutcome) {
 		j.infof("cannot release lease %q; it expires about %v after a member serves again", j.name, j.ttl)
 	}
@@ -507,8 +597,10 @@ func (j *job) closeClient(ctx context.Context, c *client.Client) {
 	if j.leaveToExpire { // do not let Close release the lease
 		timeout = 0
 	}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
+
 	_ = c.Close(ctx)
 }
 

@@ -21,6 +21,14 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
+// A lease keeps two runs from overlapping, but not from repeating each other's work. A run can
+// therefore have a key, such as a date, which --once or a schedule supplies. Under the lease, the
+// job records in the cluster that an attempt at the key starts, and later its result. A completed
+// key is skipped. An attempt without a result counts as interrupted, and may be retried.
+
+// interruptionTimeout limits the request of recordInterruption.
+const interruptionTimeout = 3 * time.Second
+
 // duplicateSignal is how long further signals count as copies of the first. Programs such as timeout
 // signal both this process and its group.
 const duplicateSignal = 500 * time.Millisecond
@@ -31,8 +39,8 @@ type onceFlags struct {
 	noRetry    bool
 	keepOutput bool
 
-	kubernetesJob string
-	trigger       runs.Trigger // if coordd cron runs the key for one
+	kubernetesJob string       // see failIfManual
+	trigger       runs.Trigger // the request of coordd job trigger that coordd cron runs the key for, if any
 }
 
 func (f *onceFlags) register(fs *pflag.FlagSet) {
@@ -60,7 +68,8 @@ func (f *onceFlags) validate(elect bool, given func(flag string) bool) error {
 	return runs.ValidateKey(f.key) // an unset shell variable must not turn the check off
 }
 
-func (f *onceFlags) startOptions() (o runs.StartOptions) {
+func (f *onceFlags) startOptions() runs.StartOptions {
+	var o runs.StartOptions
 	if f.noRetry {
 		o.MaxAttempts = 1
 	}
@@ -73,19 +82,29 @@ func (j *job) checkBeforeRestore(c *client.Client, lease *client.Lease) (isCompl
 	if j.once.key == "" || j.dir.path == "" {
 		return false, nil
 	}
+
 	ctx, cancel := j.withWait(lease.Context())
 	defer cancel()
+
 	var r runs.Run
 	err = j.callBeforeStart(ctx, func(ctx context.Context) (err error) {
 		r, err = clienthook.Of(c).GetRun(ctx, j.name, j.once.key)
 		return err
 	})
-	return err == nil && r.Outcome == runs.Completed && j.skip(r), err
+	if err != nil {
+		return false, err
+	}
+	if r.Outcome != runs.Completed {
+		return false, nil
+	}
+
+	j.reportSkipped(r)
+	return true, nil
 }
 
-func (j *job) skip(completed runs.Run) bool {
-	j.infof("run %s: skipped: %v", j.name, completed)
-	return true
+// reportSkipped prints the record that makes this run unnecessary.
+func (j *job) reportSkipped(r runs.Run) {
+	j.infof("run %s: skipped: %v", j.name, r)
 }
 
 // skipError returns the error for a key that is completed, which is usually nil.
@@ -107,8 +126,15 @@ func (f *onceFlags) failIfManual(lease, reason string) error {
 // isFromCronJob reports whether a Job's name ends with a recent time in minutes since 1970, as those
 // from the CronJob controller do. A pod has no other sign of its Job's origin.
 func isFromCronJob(name string, now time.Time) bool {
-	minutes, err := strconv.ParseInt(name[strings.LastIndex(name, "-")+1:], 10, 32)
-	return err == nil && now.Sub(time.Unix(60*minutes, 0)).Abs() < 365*24*time.Hour
+	suffix := name[strings.LastIndex(name, "-")+1:]
+	minutes, err := strconv.ParseInt(suffix, 10, 32)
+	if err != nil {
+		return false
+	}
+
+	const year = 365 * 24 * time.Hour
+	scheduled := time.Unix(60*minutes, 0)
+	return now.Sub(scheduled).Abs() < year
 }
 
 // startRun records the start of an attempt, and reports whether to execute the command.
@@ -119,7 +145,9 @@ func (j *job) startRun(c *client.Client, lease *client.Lease) (execute bool, err
 
 	ctx, cancel := j.withWait(lease.Context())
 	defer cancel()
-	if j.zone, err = j.findZone(ctx, c); err != nil {
+
+	j.zone, err = j.findZone(ctx, c)
+	if err != nil {
 		return false, err
 	}
 
@@ -132,17 +160,24 @@ func (j *job) startRun(c *client.Client, lease *client.Lease) (execute bool, err
 		return err
 	})
 
+	// A request that failed may still have recorded an attempt, whose command will not run.
 	clienthook.Of(c).AbandonRun(ctx, lease, j.once.key, err)
-	switch {
-	case errors.Is(err, runs.ErrNotRetried) && j.attempt.Outcome.Final() && j.schedule.Schedule != nil:
-		j.skip(j.attempt) // an operator has decided that
-	case errors.Is(err, runs.ErrNotRetried):
+
+	if errors.Is(err, runs.ErrNotRetried) {
+		if j.attempt.Outcome.Final() && j.schedule.Schedule != nil {
+			j.reportSkipped(j.attempt) // an operator has decided that the key is not to run
+			return execute, nil
+		}
 		return false, cli.Exit(cli.ExitNotRetried, fmt.Errorf("%w; check its effects, then run coordd job clear %s %s",
 			err, cli.ShellQuote(j.name), cli.ShellQuote(j.once.key)))
-	case err != nil:
+	}
+	if err != nil {
 		return false, err
+	}
+
+	switch {
 	case !execute:
-		j.skip(j.attempt)
+		j.reportSkipped(j.attempt)
 	case j.attempt.Previous != "" && j.attempt.Attempt > 1:
 		j.infof("run %s: retrying key %q: attempt %d was recorded as %s", j.name, j.once.key, j.attempt.Attempt-1,
 			j.attempt.Previous)
@@ -175,23 +210,41 @@ func runEnv(r runs.Run, triggered time.Time, zone *time.Location) []string {
 // is interrupted, even if it exited with 0, because it may have done any part of its work.
 func (j *job) saveAndFinish(c *client.Client, lease *client.Lease, s *saver, r supervisor.Result) (outcome, error) {
 	defer s.close()
+
 	code, reason := j.classify(r)
+	stoppedOnRequest := j.signaled && !r.TimedOut
+	crashed := r.Status.Signaled() && !r.SupervisorKilled && !j.stopping
+
+	// The first matching case applies. Each one saves before it records anything.
 	switch {
 	case j.signaled && code == 0:
-		return interrupted, errors.Join(j.saveBriefly(s),
-			j.notCompleted("a signal asked the command to stop; run it again"))
-	case r.Lost, j.signaled && !r.TimedOut:
+		saveErr := j.saveBriefly(s)
+		return interrupted, errors.Join(saveErr, j.notCompleted("a signal asked the command to stop; run it again"))
+
+	case r.Lost, stoppedOnRequest: // not the command's fault, so no failure is recorded
 		return interrupted, j.saveBriefly(s)
-	case r.TimedOut, r.Status.Signaled() && !r.SupervisorKilled && !j.stopping:
-		return interrupted, errors.Join(j.saveBriefly(s), j.recordCrash(c, lease, reason))
+
+	case r.TimedOut, crashed:
+		saveErr := j.saveBriefly(s)
+		recordErr := j.recordCrash(c, lease, reason)
+		return interrupted, errors.Join(saveErr, recordErr)
+
 	case r.SupervisorKilled, r.Status.Signaled(): // as when a service manager ends a drain
-		defer j.recordInterruption(c, lease, reason)
-		return interrupted, j.saveBriefly(s)
+		saveErr := j.saveBriefly(s)
+		j.recordInterruption(c, lease, reason)
+		return interrupted, saveErr
+
 	case code != 0:
-		return failed, errors.Join(j.saveBriefly(s), j.recordResult(c, lease, j.failure(code, reason)))
+		saveErr := j.saveBriefly(s)
+		recordErr := j.recordResult(c, lease, j.failure(code, reason))
+		return failed, errors.Join(saveErr, recordErr)
+
 	case r.CutShort:
-		return interrupted, errors.Join(j.saveBriefly(s), j.notCompleted("some of its processes had not finished"),
-			j.recordCrash(c, lease, "processes outlived the command, and were terminated"))
+		saveErr := j.saveBriefly(s)
+		incomplete := j.notCompleted("some of its processes had not finished")
+		recordErr := j.recordCrash(c, lease, "processes outlived the command, and were terminated")
+		return interrupted, errors.Join(saveErr, incomplete, recordErr)
+
 	case j.once.key == "":
 		return completed, j.saveBriefly(s)
 	}
@@ -201,11 +254,14 @@ func (j *job) saveAndFinish(c *client.Client, lease *client.Lease, s *saver, r s
 // completeKey saves the final state and records the key as completed. If the save fails, it also pauses the job,
 // because the next key would start from older state. Leaving the key open would repeat its work at every retry.
 func (j *job) completeKey(c *client.Client, lease *client.Lease, s *saver) (outcome, error) {
-	var result runs.Result
 	saveErr := j.saveWhileHeld(lease, s)
-	if saveErr != nil && lease.Err() != nil { // as after a crash; a pause would stop the site that has taken over
+	if saveErr != nil && lease.Err() != nil {
+		// Treat this like a crash. A pause would stop the site that has taken over.
 		return interrupted, errors.Join(j.notSaved(saveErr), j.notCompleted("its lease was lost before the save"))
-	} else if saveErr != nil {
+	}
+
+	var result runs.Result
+	if saveErr != nil {
 		result.Pause = j.pauseReason(saveErr)
 	}
 	if err := j.recordResult(c, lease, result); err != nil {
@@ -223,6 +279,7 @@ func (j *job) pauseReason(saveErr error) string {
 	return strings.ToValidUTF8(reason[:min(len(reason), runs.MaxReason)], "") // a file name can have any bytes
 }
 
+// failure returns the result to record for a failed attempt.
 func (j *job) failure(code int, reason string) runs.Result {
 	return runs.Result{Failed: true, ExitCode: uint8(code), Reason: reason, Output: j.tail.String()}
 }
@@ -235,12 +292,15 @@ func (j *job) recordCrash(c *client.Client, lease *client.Lease, reason string) 
 
 // recordInterruption tries briefly to store why an attempt has no result. Only operators read that.
 func (j *job) recordInterruption(c *client.Client, lease *client.Lease, reason string) {
-	if j.once.key != "" {
-		ctx, cancel := context.WithTimeout(lease.Context(), 3*time.Second)
-		defer cancel()
-		result := runs.Result{Interrupted: true, Reason: reason, Output: j.tail.String()}
-		_, _ = clienthook.Of(c).FinishRun(ctx, lease, j.attempt, result)
+	if j.once.key == "" {
+		return
 	}
+
+	ctx, cancel := context.WithTimeout(lease.Context(), interruptionTimeout)
+	defer cancel()
+
+	result := runs.Result{Interrupted: true, Reason: reason, Output: j.tail.String()}
+	_, _ = clienthook.Of(c).FinishRun(ctx, lease, j.attempt, result)
 }
 
 // notCompleted returns the error for a command that exited with 0 too early, or nil without --once.
@@ -251,28 +311,33 @@ func (j *job) notCompleted(reason string) error {
 	return fmt.Errorf("run %s: key %q is not completed, because %s", j.name, j.once.key, reason)
 }
 
-// recordResult has no time limit, because without the record a completed key would run again. It
-// continues after the lease is lost, since the result is accepted until a later attempt starts. Only
-// a repeated signal ends it.
+// recordResult stores the result of the current attempt, if there is a key. It has no time limit,
+// because without the record a completed key would run again. It continues after the lease is lost,
+// since the result is accepted until a later attempt starts. Only a repeated signal ends it.
 func (j *job) recordResult(c *client.Client, lease *client.Lease, result runs.Result) error {
 	if j.once.key == "" {
 		return nil
 	}
 
 	key := j.once.key
-	defer context.AfterFunc(lease.Context(), func() {
+	stopWarning := context.AfterFunc(lease.Context(), func() {
 		j.warnf("run %s: lease lost; still trying to record the result, unless another run starts key %q first",
 			j.name, key)
-	})()
+	})
+	defer stopWarning()
+
+	record := func(ctx context.Context) error {
+		_, err := clienthook.Of(c).FinishRun(ctx, lease, j.attempt, result)
+		return err
+	}
+
+	reportDelay := func(err error) {
+		j.warnf("run %s: %s; keeping the lease and retrying until it is recorded", j.name, errs.OneLine(err))
+	}
 
 	warning := fmt.Sprintf("recording the result first; repeat the signal to give up, and key %q may run again", key)
 	err := j.untilRepeatedSignal(context.Background(), warning, func(ctx context.Context) error {
-		return reportIfSlow(ctx, func(ctx context.Context) error {
-			_, err := clienthook.Of(c).FinishRun(ctx, lease, j.attempt, result)
-			return err
-		}, func(err error) {
-			j.warnf("run %s: %s; keeping the lease and retrying until it is recorded", j.name, errs.OneLine(err))
-		})
+		return reportIfSlow(ctx, record, reportDelay)
 	})
 	if err != nil {
 		return fmt.Errorf("run %s: the result may not be recorded, so the next run of this key may be a retry: %w",
@@ -285,6 +350,7 @@ func (j *job) recordResult(c *client.Client, lease *client.Lease, result runs.Re
 func (j *job) untilRepeatedSignal(ctx context.Context, warning string, do func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	done := make(chan error, 1)
 	go func() { done <- do(ctx) }()
 	for {
@@ -295,7 +361,7 @@ func (j *job) untilRepeatedSignal(ctx context.Context, warning string, do func(c
 			switch {
 			case sig == unix.SIGTSTP:
 				stopSelf()
-			case !cli.IsTermination(sig):
+			case !cli.IsTermination(sig): // there is no command left to forward it to
 			case j.firstSignal.IsZero():
 				j.firstSignal = time.Now()
 				j.stopOn(sig.(unix.Signal))
@@ -313,10 +379,12 @@ func reportIfSlow(ctx context.Context, call func(context.Context) error, report 
 	const slow = 3 * cli.ProbeInterval
 	first, cancel := context.WithTimeoutCause(ctx, slow, fmt.Errorf("tried for %v", slow))
 	defer cancel()
+
 	err := call(first)
 	if err == nil || first.Err() == nil || ctx.Err() != nil {
 		return err
 	}
+
 	report(err)
 	return call(ctx)
 }

@@ -1,4 +1,8 @@
-// Package runcmd implements coordd run, which runs a command under a lease, and coordd copy-to.
+// Package runcmd implements coordd run, which runs a command under a lease, coordd cron, which does
+// that at each time of a schedule, and coordd copy-to.
+//
+// This file parses and validates the flags of coordd run, most of which coordd cron shares. Type job
+// in job.go describes how a command is run.
 package runcmd
 
 import (
@@ -89,10 +93,10 @@ type runOptions struct {
 	once       onceFlags
 	dir        dirFlags
 	schedule   scheduleFlag
-	limits     supervisor.Limits // derived from ttl, killAfter and timeout
+	limits     supervisor.Limits // derived by setLimits
 
-	ttlSet       bool // otherwise a domain may lower ttl
-	killAfterSet bool
+	ttlSet       bool // --ttl was given; otherwise the granted TTL replaces ttl (see job.useTTL)
+	killAfterSet bool // --kill-after was given; otherwise the TTL determines that time
 }
 
 func (o *runOptions) register(fs *pflag.FlagSet) {
@@ -144,7 +148,10 @@ func splitArgs(fs *pflag.FlagSet, args []string) (name string, argv []string, er
 	if len(argv) == 0 {
 		return name, nil, fmt.Errorf("run %s needs a COMMAND", name)
 	}
-	if flags, rest := extractFlags(fs, argv); len(flags) > 0 && fs.ArgsLenAtDash() != 0 {
+
+	// Without --, one of coordd's flags after the command was probably meant for coordd.
+	flags, rest := extractFlags(fs, argv)
+	if len(flags) > 0 && fs.ArgsLenAtDash() != 0 {
 		return name, nil,
 			fmt.Errorf("%s follows the command; use %s, or put -- before the command to pass the flag to it",
 				flags[0], commandLine(fs, name, flags, rest))
@@ -157,12 +164,16 @@ func extractFlags(fs *pflag.FlagSet, args []string) (flags, rest []string) {
 	for i := 0; i < len(args); i++ {
 		long, isLong := strings.CutPrefix(args[i], "--")
 		name, _, hasValue := strings.Cut(long, "=")
-		switch f := fs.Lookup(name); {
-		case !isLong || f == nil || name == "help":
+		flag := fs.Lookup(name)
+		if !isLong || flag == nil || name == "help" {
 			rest = append(rest, args[i])
-		case hasValue || f.NoOptDefVal != "" || i+1 == len(args):
+			continue
+		}
+
+		needsValue := !hasValue && flag.NoOptDefVal == ""
+		if !needsValue || i+1 == len(args) {
 			flags = append(flags, args[i])
-		default:
+		} else {
 			flags = append(flags, args[i], args[i+1])
 			i++
 		}
@@ -201,7 +212,8 @@ func (o *runOptions) validate(name string, given func(flag string) bool) error {
 		o.linger = defaultLinger(given("schedule"))
 	}
 
-	o.ttlSet, o.killAfterSet = given("ttl"), given("kill-after")
+	o.ttlSet = given("ttl")
+	o.killAfterSet = given("kill-after")
 	if err := o.setLimits(); err != nil {
 		return err
 	}
@@ -223,7 +235,8 @@ func (o *runOptions) validate(name string, given func(flag string) bool) error {
 	return o.dir.validate(name, given)
 }
 
-// defaultLinger lets a scheduled command leave its work in the background, as cron does.
+// defaultLinger returns how long processes may outlive the command. A scheduled command may leave
+// its work in the background indefinitely, as it can under cron.
 func defaultLinger(scheduled bool) cli.WaitFlag {
 	if scheduled {
 		return cli.WaitFlag(leases.Forever)
@@ -257,7 +270,8 @@ func (o *runOptions) setLimits() error {
 		return cli.Usagef("invalid --at-least %v: it exceeds --at-most %v", o.atLeast, o.atMost)
 	}
 
-	o.limits.MaxRuntime, o.limits.Linger = o.atMost, time.Duration(o.linger)
+	o.limits.MaxRuntime = o.atMost
+	o.limits.Linger = time.Duration(o.linger)
 	return nil
 }
 

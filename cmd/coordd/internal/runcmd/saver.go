@@ -29,8 +29,16 @@ const (
 	settleTimeout = 10 * time.Second
 )
 
-// saver restores a directory and saves it as a checkpoint. It is not safe for concurrent use, and
-// its own goroutine owns it between start and stop. The start, stop and close methods accept nil.
+// saver keeps --checkpoint-dir in a checkpoint, a value that the cluster stores for the lease's
+// next holder. It restores the directory before the command starts, saves it in the background while
+// the command runs, and saves it once more after the command has exited.
+//
+// The command does not say when it writes, so the saver polls. To keep that cheap, it first lists
+// the files' attributes, reads the files only if the listing has changed, and writes the checkpoint
+// only if their contents have. File operations go through job.disk, because they may hang.
+//
+// A saver is not safe for concurrent use, and its own goroutine owns it between start and stop. A
+// job without a directory has a nil saver, which the start, stop and close methods accept.
 type saver struct {
 	job        *job
 	dir        *savedir.Dir
@@ -70,6 +78,7 @@ type putError struct{ error }
 
 func (e *putError) Unwrap() error { return e.error }
 
+// lock waits up to --restore-wait for exclusive use of the directory.
 func (s *saver) lock(ctx context.Context) error {
 	ctx, cancel := cli.WithFlagTimeout(ctx, s.job.dir.wait, "--restore-wait")
 	defer cancel()
@@ -84,13 +93,15 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 		return err
 	}
 
+	// Concurrent writes can leave several versions. The one that the cluster ranks first is restored.
 	view := saved.View()
 	files := savedir.Files{}
 	s.checkpoint = saved
 	if view.Winner != nil && !view.Winner.Value.Deleted {
 		// A read also returns unconfirmed writes. Leaving s.saved nil makes the first save write the
 		// value again, even if the command does not change it.
-		if files, err = savedir.Decode(view.Winner.Value.Data); err != nil {
+		files, err = savedir.Decode(view.Winner.Value.Data)
+		if err != nil {
 			return cli.Exit(cli.ExitInternal, fmt.Errorf("version %v of checkpoint %q is not a saved directory: %w",
 				view.Winner.Dot, s.job.dir.key, err))
 		}
@@ -101,7 +112,10 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 			s.job.name, n, s.job.dir.path, s.job.name, s.job.dir.key,
 		)
 	}
-	if view.Winner == nil || !saved.Complete() { // the local files may be the last copy
+
+	// If the cluster has no state, or may have older state, the local files may be the last copy.
+	// Mark them as unsaved, so that Restore moves them aside instead of deleting them.
+	if view.Winner == nil || !saved.Complete() {
 		if err := s.recordSaved(nil); err != nil {
 			return err
 		}
@@ -120,6 +134,7 @@ func (s *saver) restore(ctx context.Context, c *client.Client, token tokens.Toke
 	return err
 }
 
+// recordSaved notes on disk which files the cluster has, and which a restore may therefore delete.
 func (s *saver) recordSaved(files savedir.Files) error {
 	return s.job.disk.do(0, func() error { return s.dir.RecordSaved(files) })
 }
@@ -132,24 +147,27 @@ func (s *saver) open(
 	opts := []client.CheckpointOption{client.WithKey(string(f.key)), client.WithConfirmation(f.confirm.Confirmation())}
 	completeCtx, cancel := cli.WithFlagTimeout(ctx, f.wait, "--restore-wait")
 	defer cancel()
+
 	saved, err := c.CheckpointOf(completeCtx, s.job.name, token, proof, opts...)
-	switch e, ok := errors.AsType[*checkpoints.IncompleteError](err); {
-	case err == nil || ctx.Err() != nil || !cli.Retryable(err) && !errors.Is(err, checkpoints.ErrStateLost):
+	if err == nil || ctx.Err() != nil {
 		return saved, err
-	case f.restore.Value != restoreAny && ok && e.Paused():
-		return nil, e
-	case f.restore.Value != restoreAny && cli.Retryable(err):
-		return nil, errs.Advise(err, "bring those back, or use --restore any to accept possibly older state")
-	case f.restore.Value != restoreAny:
-		return nil, errs.Advise(err, "use --restore any to start from what is left, which may be nothing")
 	}
+	if !cli.Retryable(err) && !errors.Is(err, checkpoints.ErrStateLost) {
+		return saved, err // an incomplete read would not help
+	}
+	if f.restore.Value != restoreAny {
+		return nil, adviseRestore(err)
+	}
+
+	// Accept whatever the nodes that respond have.
 
 	anyCtx, cancel := cli.WithTimeout(ctx, cli.AnyReadTimeout)
 	defer cancel()
+
 	soleWriter := clienthook.SoleWriter().(client.CheckpointOption) // the token was just granted
 	opts = append(opts, client.WithAnyRead(), soleWriter)
-	saved, incomplete := c.CheckpointOf(anyCtx, s.job.name, token, proof, opts...)
-	if incomplete != nil { // no node responded
+	saved, anyErr := c.CheckpointOf(anyCtx, s.job.name, token, proof, opts...)
+	if anyErr != nil { // no node responded, which the first error explains
 		return nil, err
 	}
 
@@ -162,6 +180,17 @@ func (s *saver) open(
 	return saved, nil
 }
 
+// adviseRestore tells the user what to do about a complete read that has failed with err.
+func adviseRestore(err error) error {
+	if incomplete, ok := errors.AsType[*checkpoints.IncompleteError](err); ok && incomplete.Paused() {
+		return incomplete
+	}
+	if cli.Retryable(err) {
+		return errs.Advise(err, "bring those back, or use --restore any to accept possibly older state")
+	}
+	return errs.Advise(err, "use --restore any to start from what is left, which may be nothing")
+}
+
 // start saves the directory periodically until stop is called.
 func (s *saver) start() {
 	if s == nil {
@@ -169,7 +198,8 @@ func (s *saver) start() {
 	}
 
 	ctx, cancel := context.WithCancel(context.Background())
-	s.cancel, s.ended = cancel, make(chan struct{})
+	s.cancel = cancel
+	s.ended = make(chan struct{})
 	go func() {
 		defer close(s.ended)
 		for pause := saveInterval; cli.Sleep(ctx, pause); {
@@ -208,7 +238,11 @@ func (s *saver) close() {
 // save saves the directory if it has changed. It returns a savedir error, errDiskHung or a *putError.
 func (s *saver) save(ctx context.Context) error {
 	var state savedir.Listing
-	if err := s.job.disk.do(0, func() (err error) { state, err = s.dir.List(); return err }); err != nil {
+	err := s.job.disk.do(0, func() (err error) {
+		state, err = s.dir.List()
+		return err
+	})
+	if err != nil {
 		return err
 	}
 
@@ -221,6 +255,7 @@ func (s *saver) save(ctx context.Context) error {
 		return nil
 	}
 
+	// Tell Read if the directory has stayed the same for a whole interval; see savedir.Dir.Read.
 	var settled savedir.Listing
 	if now.Sub(s.seenAt) >= saveInterval {
 		settled = s.seen
@@ -228,7 +263,11 @@ func (s *saver) save(ctx context.Context) error {
 
 	var files savedir.Files
 	var read savedir.Listing
-	if err := s.job.disk.do(0, func() (err error) { files, read, err = s.dir.Read(settled); return err }); err != nil {
+	err = s.job.disk.do(0, func() (err error) {
+		files, read, err = s.dir.Read(settled)
+		return err
+	})
+	if err != nil {
 		return err
 	}
 
@@ -257,7 +296,8 @@ func (s *saver) save(ctx context.Context) error {
 // reportSites reports when saves start or stop being confirmed by only one site.
 func (s *saver) reportSites() {
 	before := s.oneSite
-	switch s.oneSite = s.checkpoint.OneSite(); {
+	s.oneSite = s.checkpoint.OneSite()
+	switch {
 	case s.oneSite && !before:
 		s.job.warnf("run %s: %s is saved at one site only, because the other site does not respond",
 			s.job.name, s.job.dir.path)
@@ -279,24 +319,29 @@ func (s *saver) reportArbiter() {
 func (s *saver) report(err error) saveProblem {
 	now := s.clock.Now()
 	problem := problemOf(err)
-	switch {
-	case problem == problemNone:
+	if problem == problemNone {
 		if s.reported != problemNone {
 			s.job.infof("run %s: %s is saved again", s.job.name, s.job.dir.path)
 		}
 		s.reported = problemNone
 		s.changingSince = 0
 		return problem
-	case problem != problemChanging:
-		s.changingSince = 0
-	case s.changingSince == 0:
-		s.changingSince = now
-		return problem
-	case now.Sub(s.changingSince) < settleTimeout:
-		return problem
-	default:
-		err = fmt.Errorf("it changed continuously for %v; write each file as NAME.tmp and rename it", settleTimeout)
 	}
+
+	// A change during a read is normal, and worth a warning only if it goes on for settleTimeout.
+	if problem == problemChanging {
+		if s.changingSince == 0 {
+			s.changingSince = now
+			return problem
+		}
+		if now.Sub(s.changingSince) < settleTimeout {
+			return problem
+		}
+		err = fmt.Errorf("it changed continuously for %v; write each file as NAME.tmp and rename it", settleTimeout)
+	} else {
+		s.changingSince = 0
+	}
+
 	if s.reported != problem {
 		s.reported = problem
 		s.job.warnf("run %s: %s is not saved: %s", s.job.name, s.job.dir.path, errs.OneLine(err))
@@ -321,11 +366,17 @@ func problemOf(err error) saveProblem {
 // those of the file system for at most finalSaveTimeout, so that one host cannot keep the lease forever.
 func (s *saver) saveFinal(ctx context.Context) error {
 	s.read = savedir.Listing{} // force a read: writes through mmap may not change file attributes
-	for began, lastErr := time.Now(), error(nil); ; {
+
+	began := time.Now()
+	var lastErr error
+	for {
+		// An earlier error says more than that of a try which ctx has canceled.
 		err := s.save(ctx)
-		if lastErr == nil || err == nil || ctx.Err() == nil { // ignore a canceled try
+		canceled := err != nil && ctx.Err() != nil
+		if lastErr == nil || !canceled {
 			lastErr = err
 		}
+
 		denied := cli.ExitCode(err) == cli.ExitDenied // credentials or a policy may be changing
 		retry := problemOf(err) == problemChanging || cli.Retryable(err) || denied
 		delay := saveInterval

@@ -16,42 +16,53 @@ import (
 	"github.com/coordd/coordd/leases/runs"
 )
 
-// lateWait is how long after a scheduled time a call still waits until the next one, and how long a
-// later call waits. It limits how many frequent calls can pile up behind a long run or an outage.
+// coordd run --schedule is for a command that something else, such as cron or Kubernetes, starts at
+// every site. Each call derives its key (see once.go) from the schedule's latest time, so the sites
+// agree on the key, and one of them completes it. The others wait, in case that one fails.
+
+// lateWait limits how many calls can pile up behind a long run or an outage, if calls are more
+// frequent than the schedule. A call within lateWait after a scheduled time waits until the next
+// time. A later call waits for at most lateWait.
 const lateWait = 5 * time.Minute
 
 // scheduleFlag holds --schedule.
 type scheduleFlag struct {
 	*runs.Schedule // nil without the flag
 	expr           string
-	startedAt      time.Time
+	startedAt      time.Time // when this call started, which determines its scheduled time
 }
 
 func (f *scheduleFlag) String() string { return f.expr }
 func (f *scheduleFlag) Type() string   { return "string" }
 
-// Set refuses a second flag, which would silently replace the times of the first. A flag may replace the variable.
+// Set refuses a second flag, which would silently replace the times of the first. A flag may replace
+// the value from the environment variable.
 func (f *scheduleFlag) Set(expr string) error {
 	if f.expr != "" && f.expr != os.Getenv(cli.EnvName("schedule")) {
 		return fmt.Errorf("it is given twice; write --schedule %s", cli.ShellQuote(f.expr+"; "+expr))
 	}
+
 	f.expr = expr
 	return nil
 }
 
 // applySchedule derives the key and the default of --wait from --schedule, for a start at now.
-func (o *runOptions) applySchedule(now time.Time, given func(flag string) bool) (err error) {
+func (o *runOptions) applySchedule(now time.Time, given func(flag string) bool) error {
 	if !given("schedule") {
 		return nil
 	}
 	if given("once") || o.elect {
 		return cli.Usagef("--schedule chooses the key and runs it once; remove --once and --elect")
 	}
-	if o.schedule.Schedule, err = runs.ParseSchedule(o.schedule.expr); err != nil {
+
+	var err error
+	o.schedule.Schedule, err = runs.ParseSchedule(o.schedule.expr)
+	if err != nil {
 		return err
 	}
 
-	o.schedule.startedAt, o.once.key = now, runs.ScheduledKey(o.schedule.Due(now))
+	o.schedule.startedAt = now
+	o.once.key = runs.ScheduledKey(o.schedule.Due(now))
 	if !given("wait") {
 		o.wait = cli.WaitFlag(max(defaultWait(o.schedule.Schedule, now), o.conn.Timeout))
 	}
@@ -73,6 +84,7 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 	j.waitEnd = time.Now().Add(time.Duration(j.wait))
 	limited, cancel := j.withWait(ctx)
 	defer cancel()
+
 	if err := j.connectEarly(limited, c, min(cli.ProbeInterval, j.conn.Timeout/2)); err != nil {
 		return err
 	}
@@ -89,6 +101,8 @@ func (j *job) runScheduled(ctx context.Context, c *client.Client) error {
 	for _, warning := range listed.Warnings {
 		j.warnf("%s", warning)
 	}
+
+	// A new job does not run the times from before its schedule was recorded.
 	if j.once.key == "" {
 		first := runs.ScheduledKey(listed.NextDue)
 		j.infof("run %s: skipped: its first time is %s", j.name, first)
@@ -131,15 +145,22 @@ func (j *job) findZone(ctx context.Context, c *client.Client) (*time.Location, e
 func (j *job) warnIfScheduled(ctx context.Context) (stop func()) {
 	ctx, cancel := context.WithTimeout(ctx, j.conn.Timeout)
 	var check sync.WaitGroup
-	if b, ok := j.backend.(interface{ Runs() runs.Backend }); ok && j.once.key == "" {
+	backend, hasRuns := j.backend.(interface{ Runs() runs.Backend })
+	if hasRuns && j.once.key == "" {
 		check.Go(func() {
-			if listed, err := b.Runs().GetJob(ctx, j.name); err == nil && listed.Schedule != "" {
-				j.warnf("run %s: this job has the schedule %q, and a run without a key is not recorded, so its work "+
-					"may be repeated; use coordd job trigger or --schedule", j.name, listed.Schedule)
+			listed, err := backend.Runs().GetJob(ctx, j.name)
+			if err != nil || listed.Schedule == "" {
+				return
 			}
+			j.warnf("run %s: this job has the schedule %q, and a run without a key is not recorded, so its work "+
+				"may be repeated; use coordd job trigger or --schedule", j.name, listed.Schedule)
 		})
 	}
-	return func() { cancel(); check.Wait() }
+
+	return func() {
+		cancel()
+		check.Wait()
+	}
 }
 
 // callBeforeStart makes a call that retries until ctx ends. It reports delays, and ends at a signal.
@@ -147,10 +168,10 @@ func (j *job) callBeforeStart(ctx context.Context, call func(context.Context) er
 	sig, err := j.interruptible(ctx, func(ctx context.Context) error {
 		return reportIfSlow(ctx, call, func(err error) { j.infof("run %s: %s; retrying", j.name, errs.OneLine(err)) })
 	})
-	switch {
-	case sig != 0:
+	if sig != 0 {
 		return j.interruptedBeforeStart(sig)
-	case err != nil:
+	}
+	if err != nil {
 		return fmt.Errorf("run %s: %w", j.name, err)
 	}
 	return nil

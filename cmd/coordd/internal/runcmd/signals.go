@@ -18,7 +18,9 @@ func catchSignals() chan os.Signal {
 	return c
 }
 
-// drainState tracks a SIGTERM that lets the current run finish.
+// drainState tracks a drain. With --drain, the first SIGTERM is not forwarded to the command: the
+// current run may finish, and the job then stops. A second SIGTERM or the end of --drain interrupts
+// the run. The zero value means that SIGTERM has its usual effect.
 type drainState struct {
 	// allowed is set from the request that records a run's start until the run ends or is interrupted. That request
 	// cannot be taken back, so canceling it would leave an attempt that never ran.
@@ -33,10 +35,13 @@ func (j *job) drainOn(sig os.Signal) bool {
 		return false
 	}
 	if !j.drain.since.IsZero() {
+		// Already draining. Ignore a copy of the first signal, but not a deliberate second one.
 		return time.Since(j.drain.since) <= duplicateSignal
 	}
 
-	j.stopping, j.drain.since, j.drain.expired = true, time.Now(), time.After(time.Duration(j.drainLimit))
+	j.stopping = true
+	j.drain.since = time.Now()
+	j.drain.expired = time.After(time.Duration(j.drainLimit))
 	if j.onDrain != nil {
 		j.onDrain()
 	}
@@ -46,7 +51,9 @@ func (j *job) drainOn(sig os.Signal) bool {
 	return true
 }
 
-// retired delivers the signal with which a reload ends a scheduler. It waits for the end of the current run.
+// retired returns the channel on which a reload of the crontab ends this job's scheduler. While the
+// job holds the lease or is already stopping, it returns nil, which blocks in a select. A reload
+// therefore never interrupts a run.
 func (j *job) retired() <-chan syscall.Signal {
 	if j.holding || j.stopping {
 		return nil
@@ -57,8 +64,9 @@ func (j *job) retired() <-chan syscall.Signal {
 // endsJob reports whether the forwarded signals rule out another term. SIGHUP and the others may
 // just request a reload, so they count only if they killed the command.
 func endsJob(forwarded map[syscall.Signal]bool, status syscall.WaitStatus) bool {
-	return forwarded[unix.SIGINT] || forwarded[unix.SIGTERM] || forwarded[unix.SIGQUIT] ||
-		status.Signaled() && forwarded[status.Signal()]
+	askedToStop := forwarded[unix.SIGINT] || forwarded[unix.SIGTERM] || forwarded[unix.SIGQUIT]
+	killedByForwarded := status.Signaled() && forwarded[status.Signal()]
+	return askedToStop || killedByForwarded
 }
 
 // stopSelf suspends this process until it receives SIGCONT.

@@ -11,9 +11,14 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 )
 
-// terminal is the controlling terminal. If this process is in the foreground, the command's process
-// group takes its place, so that it can read input and receive Ctrl-C and Ctrl-Z. A nil terminal
-// does nothing.
+// terminal shares the controlling terminal with the command.
+//
+// Only a terminal's foreground process group can read from it and receives Ctrl-C and Ctrl-Z. The
+// command runs in a group of its own, which the user's shell knows nothing about. So if this process
+// is in the foreground, it passes the foreground to the command's group. It takes it back when the
+// command stops or exits, and repeats the stop or the signal in its own group for the shell to see.
+//
+// A nil terminal stands for a process without one, and does nothing.
 type terminal struct {
 	file     *os.File
 	own      int  // this process's group
@@ -45,8 +50,9 @@ func (t *terminal) reclaim(group int) bool {
 	if !t.restoreForeground(group) {
 		return false
 	}
+
 	t.onDemand = true
-	unix.Kill(0, unix.SIGCONT)
+	unix.Kill(0, unix.SIGCONT) // pid 0 is this process's group
 	return true
 }
 
@@ -82,6 +88,7 @@ func (t *terminal) restoreForeground(group int) bool {
 	if t == nil || group == 0 || t.foreground() != group {
 		return false
 	}
+
 	// A background process gets SIGTTOU for this call, so ignore the signal from now on. Later
 	// commands do not inherit that, because their supervisor catches it.
 	signal.Ignore(unix.SIGTTOU)
@@ -94,11 +101,20 @@ func (t *terminal) onStop(tree processTree, sig syscall.Signal) {
 	if t == nil {
 		return
 	}
-	wants := sig == unix.SIGTTIN || sig == unix.SIGTTOU
-	switch {
-	case wants && t.setForeground(tree.Group()):
-		tree.Signal(unix.SIGCONT) // it used the terminal from the background
-	case wants, t.restoreForeground(tree.Group()), t.foreground() == t.own:
+	if sig == unix.SIGTTIN || sig == unix.SIGTTOU {
+		// The command used the terminal from the background. Let it continue in the foreground, if
+		// this process can pass that on.
+		if t.setForeground(tree.Group()) {
+			tree.Signal(unix.SIGCONT)
+		} else {
+			unix.Kill(0, unix.SIGSTOP)
+		}
+		return
+	}
+
+	// Any other stop, such as Ctrl-Z, concerns the shell only if the job is in the foreground.
+	restored := t.restoreForeground(tree.Group())
+	if restored || t.foreground() == t.own {
 		unix.Kill(0, unix.SIGSTOP)
 	}
 }
@@ -110,9 +126,11 @@ func (t *terminal) close(group int, r supervisor.Result, forwarded map[syscall.S
 		return 0
 	}
 	defer t.file.Close()
-	took := t.reclaim(group)
+
+	hadForeground := t.reclaim(group)
 	sig := r.Status.Signal()
-	if !took || (sig != unix.SIGINT && sig != unix.SIGQUIT) || forwarded[sig] {
+	typeable := sig == unix.SIGINT || sig == unix.SIGQUIT
+	if !hadForeground || !typeable || forwarded[sig] {
 		return 0
 	}
 
