@@ -285,8 +285,8 @@ func (m *Machine) FallbackEpoch() (epoch uint32, ok bool) {
 	return m.root.Epoch, m.rootErr == nil && m.root.Mode == Fallback
 }
 
-// Ceiling returns the longest TTL that may be granted. A takeover waits only as long as the TTL
-// ceiling that it finds in the root register, so this is the lowest that it could find (W5).
+// Ceiling returns the longest TTL that may be granted. The grace period after a takeover lasts only
+// as long as the TTL ceiling in the root register, so this is the lowest that it could find (W5).
 func (m *Machine) Ceiling() time.Duration {
 	ceiling := m.root.Ceiling()
 

@@ -12,8 +12,9 @@ import (
 
 // A Raft leader serves only while its window is open: while no node can take over. It normally
 // ensures that by writing the root register in the arbiter. So that an arbiter outage does not stop
-// it, the leader also polls the takeover candidates. If all of them promise not to take over, the
-// window extends to one authority lease after the start of the poll (W1). promise.go has their side.
+// it, the leader also polls the other nodes. If all takeover candidates and a majority of the voters
+// promise not to take over, the window extends to one authority lease after the start of the poll
+// (W1). promise.go has their side.
 //
 // Each response also says whether the node could write to the arbiter as leader. A poll that is sent
 // mainly to learn that is a probe.

@@ -36,7 +36,8 @@ type Root struct {
 	Cluster leases.ID `json:"cluster"`
 	Params  Params    `json:"params"`
 
-	// Epoch is the upper part of every fencing token. It rises whenever authority moves.
+	// Epoch is the upper part of every fencing token. It rises with each takeover, handover,
+	// failback and bump.
 	Epoch     uint32    `json:"epoch"`
 	RaftEpoch uint32    `json:"raft_epoch"` // last epoch in Raft mode
 	Mode      Mode      `json:"mode"`

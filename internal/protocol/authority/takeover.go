@@ -87,7 +87,7 @@ func (m *Machine) mayTakeOver(now clock.Instant) bool {
 			return true // an operator can use any node (V4)
 		}
 
-		// The leader asks only the candidates for promises, so others cannot usually take over.
+		// The leader does not need every node's promise, so usually only candidates can take over.
 		eligible := slices.Contains(root.Candidates, m.cfg.Name) || m.awaitsPromiseLimit()
 
 		return eligible && !m.leaderMayServe(now)

@@ -19,8 +19,8 @@ import (
 // their times. Every few seconds, it sends a member a heartbeat that lists its jobs.
 //
 // All heartbeats are stored in one register of the arbiter. To limit the writes, a member batches
-// them, and writes only when one says something new or its stored copy is getting old. No start
-// depends on this register.
+// them, and writes only when one says something new or its stored copy is getting old. This register
+// never decides whether a key has run.
 
 const (
 	schedulersKey = "jobs/schedulers"

@@ -24,7 +24,7 @@ const (
 	triggerCountsKey = "jobs/triggers"
 
 	// maxCountsAge is how long a member reuses the trigger counts. It is below the interval between
-	// heartbeats, so that a scheduler never gets the same read twice.
+	// heartbeats, so that each periodic heartbeat gets a new read.
 	maxCountsAge = runs.HeartbeatInterval * 3 / 4
 )
 

@@ -26,7 +26,7 @@ type waitQueue struct {
 	proposed   *pendingAcquire                // the request whose op is in flight, or nil
 	waiting    []*pendingAcquire              // in order of seq
 	byAttempt  map[attemptKey]*pendingAcquire // index of waiting; nil until a request waits
-	backingOff bool                           // nothing is proposed from waiting until backOff's delay ends
+	backingOff bool                           // until backOff's delay ends, only a transfer takes a waiter
 }
 
 // empty reports whether no request waits or is in flight.
