@@ -1,6 +1,3 @@
-// Package arbiter defines the linearizable registers that decide which node bootstraps a cluster
-// and that store its leases when Raft loses its quorum. Any store with a conditional write can
-// implement them. Package arbitertest has the conformance suite.
 package arbiter
 
 import (

@@ -1,8 +1,3 @@
-// Package coorddtest runs a coordd cluster inside an application's tests.
-//
-// The cluster is one real member with an arbiter in memory. It serves leases, domains, run records,
-// checkpoints and topics, and uses no ports or files. Inside a testing/synctest bubble it runs in
-// virtual time.
 package coorddtest
 
 import (

@@ -1,5 +1,3 @@
-// Package leases defines the requests, responses, errors and interfaces shared by coordd clients and
-// nodes. Use package client to acquire a lease.
 package leases
 
 import (

@@ -1,7 +1,3 @@
-// Package member runs a member of a coordd cluster inside an application, together with a client of it. It has
-// the settings of coordd serve, and reads the file that coordd init writes. See docs/guides/embedding.md.
-//
-// The package links the SDKs of all stores. For a smaller program, use package node with the stores that you need.
 package member
 
 import (

@@ -29,8 +29,10 @@ type options struct {
 
 type setting struct{ key, value string }
 
-// WithStores selects the arbiter by the ID that coordd arbiter init printed, and the URLs of its stores. See
-// docs/reference/stores.md for their syntax. It sets the keys arbiter-id and arbiter.
+// WithStores selects the arbiter by the ID that coordd arbiter init printed, and the [URLs] of its
+// stores. It sets the keys arbiter-id and arbiter.
+//
+// [URLs]: https://github.com/coordd/coordd/blob/main/docs/reference/stores.md
 func WithStores(id string, urls ...string) Option {
 	return func(o *options) {
 		o.settings = append(o.settings, setting{"arbiter-id", id}, setting{"arbiter", strings.Join(urls, " ")})

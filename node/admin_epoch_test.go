@@ -5,10 +5,10 @@ import (
 	"testing"
 	"time"
 
+	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
 func (o operator) raiseEpoch(to uint32) (*adminv1.RaiseEpochResponse, error) {

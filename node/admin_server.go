@@ -6,6 +6,7 @@ import (
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/authority"
+	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/rpc/wire"
@@ -13,7 +14,6 @@ import (
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/gossip"
 	"github.com/coordd/coordd/tokens"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
 // adminServer serves the admin API. Followers forward cluster-wide requests to the leader.

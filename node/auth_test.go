@@ -29,14 +29,13 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/pki"
 	"github.com/coordd/coordd/internal/protocol/quotas"
-	"github.com/coordd/coordd/internal/rpc/auth"
+	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/internal/testing/oidctest"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -48,7 +47,7 @@ type secured struct {
 	dir      string
 	issuer   *oidctest.Issuer
 	nodes    []*node.Node
-	policies map[*node.Node]*auth.Policy
+	policies map[*node.Node]*node.Policy
 	logs     map[*node.Node]*testWriter
 	certs    []*transport.TLS // of nodes
 }
@@ -62,7 +61,7 @@ func must[T any](v T, err error) T {
 
 func startSecured(t *testing.T, size int, rules string, changes ...func(*node.Config)) *secured {
 	s := &secured{
-		t: t, dir: t.TempDir(), issuer: oidctest.Start(t), policies: map[*node.Node]*auth.Policy{},
+		t: t, dir: t.TempDir(), issuer: oidctest.Start(t), policies: map[*node.Node]*node.Policy{},
 		logs: map[*node.Node]*testWriter{},
 	}
 	must(pki.CreateCA(s.dir, time.Hour))
@@ -72,7 +71,7 @@ func startSecured(t *testing.T, size int, rules string, changes ...func(*node.Co
 	}
 	for i, a := range addresses {
 		name, log := fmt.Sprintf("n%d", i+1), &testWriter{out: new(strings.Builder)}
-		policy := must(auth.LoadPolicy(s.write(name+".yaml", "issuers: ["+s.issuer.Config("k8s")+"]\nrules:"+rules)))
+		policy := must(node.LoadPolicy(s.write(name+".yaml", "issuers: ["+s.issuer.Config("k8s")+"]\nrules:"+rules)))
 		cfg := node.Config{
 			Name: name, InMemory: true, Listen: a, HTTP: "127.0.0.1:0", Join: addresses, Bootstrap: true,
 			Reflection: true,

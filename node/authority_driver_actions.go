@@ -219,7 +219,7 @@ func (a *authorityDriver) transferLeadership(action authority.TransferLeadership
 func (a *authorityDriver) fallbackConfig(root authority.Root) fallback.Config {
 	return fallback.Config{
 		Store: a.store, Shards: root.Params.Shards, Clock: a.clock, By: a.cfg.Name, Timeout: a.durations().CallTimeout,
-		Rules: a.cfg.hooks.Rules, Log: a.log, NameQuota: a.cfg.Policy.QuotaOf, CallerQuota: server.QuotaOf,
+		Rules: a.cfg.hooks.Rules, Log: a.log, NameQuota: a.cfg.policy().QuotaOf, CallerQuota: server.QuotaOf,
 		Peers: fallbackPeers{a}, Congested: a.clientCalls.Yield,
 		Key:      authority.ShardKey,
 		TurnsKey: authority.TurnsKey,

@@ -11,17 +11,26 @@ import (
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
-// Mode says where the cluster keeps its leases.
+// Mode says where the cluster keeps its leases. It is a string type.
 type Mode = authority.Mode
 
 // Modes.
 const (
-	ModeRaft      = authority.Raft      // in the Raft log, which is the normal case
-	ModeFallback  = authority.Fallback  // in the arbiter, after a takeover or a handover
-	ModeImporting = authority.Importing // moving from the arbiter to the Raft log
+	ModeRaft      = authority.Raft      // "raft": in the Raft log, which is the normal case
+	ModeFallback  = authority.Fallback  // "fallback": in the arbiter, after a takeover or a handover
+	ModeImporting = authority.Importing // "importing": moving from the arbiter to the Raft log
 )
 
-// Transition is one change of the epoch or mode.
+// Transition is one change of the epoch or mode. It has these fields:
+//
+//	Epoch  uint32    // the new epoch
+//	Mode   Mode      // the new mode
+//	Node   string    // the member that made the change
+//	Reason           // a string type
+//	At     time.Time // by that member's clock
+//
+// Reason is "bootstrap", "takeover", "forced", "handover", "failback", "imported", "abandoned",
+// "bump", "raised", "adopted" or "recovery".
 type Transition = authority.Transition
 
 // AuthorityStatus is a node's view of the root register and of its own authority.

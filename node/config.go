@@ -23,21 +23,19 @@ import (
 	"github.com/coordd/coordd/internal/nodehook"
 	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/internal/rpc/admission"
-	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node/internal/gossip"
 	"github.com/coordd/coordd/tokens"
 	"github.com/coordd/coordd/transport"
-	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/topics"
 )
 
 // Defaults and limits for Config.
 const (
-	DefaultElectionTimeout = timing.DefaultElectionTimeout
+	DefaultElectionTimeout = timing.DefaultElectionTimeout // 1 s
 	MinElectionTimeout     = 100 * time.Millisecond
 	MaxElectionTimeout     = 10 * time.Second
 
@@ -56,8 +54,10 @@ const (
 	maxJoin    = 64
 )
 
-// ClientsPerCPU is how many clients, for each CPU of one member, can reconnect within the default TTL after
-// the loss of a site. See docs/design/admission.md.
+// ClientsPerCPU is 2000. That many clients, for each CPU of one member, can reconnect within the
+// default TTL after the loss of a site. See [admission control].
+//
+// [admission control]: https://github.com/coordd/coordd/blob/main/docs/design/admission.md
 const ClientsPerCPU = admission.ClientsPerCPU
 
 // Config configures a node. Name and Listen are required, as is either DataDir or InMemory.
@@ -108,7 +108,8 @@ type Config struct {
 	Insecure bool
 	// Policy decides which tokens are accepted and what each client may do. It requires TLS, and does
 	// not apply to clients in this process. Without it, any client certificate can use any name.
-	Policy *auth.Policy
+	// See LoadPolicy.
+	Policy *Policy
 
 	// MaxInflightAcquires limits the acquires being replicated at once. MaxWaiters and
 	// MaxWaitersPerName limit the queued ones. Zero selects the default.
@@ -149,9 +150,9 @@ type Config struct {
 	MaxTopicBytes   uint64
 
 	// Arbiter, if set, decides which node bootstraps the cluster and stores the leases when quorum
-	// is lost (docs/design/protocol.md). All members must use the same one. Nodes discover each
-	// other through it, so Bootstrap, FirstEpoch and Join are not needed, and the log may be in
-	// memory. Use replicated.New with the ID from coordd arbiter init, or setup.Memory in tests.
+	// is lost. All members must use the same one. Nodes discover each other through it, so
+	// Bootstrap, FirstEpoch and Join are not needed, and the log may be in memory. Use
+	// replicated.New with the ID from coordd arbiter init, or setup.Memory in tests.
 	Arbiter arbiter.Store
 	// RebootstrapAfter is how long the Raft group may be leaderless in fallback mode before the
 	// remaining nodes form a new group (default 30 s). Ephemeral members wait at most 5 s.
@@ -169,17 +170,15 @@ type Config struct {
 	// GossipAdvertise is the host:port given to other members (default: Gossip). If Gossip is a wildcard,
 	// an ephemeral member uses the host of Advertise.
 	GossipAdvertise string
-	// GossipKeyring is a file of encryption keys shared by all members; see gossip.LoadKeyring. It
-	// is required for a non-loopback address unless Insecure is set.
+	// GossipKeyring is a file of encryption keys shared by all members: one base64 key per line,
+	// with the primary key first. Only its owner may have access to it. It is required for a
+	// non-loopback address unless Insecure is set.
 	GossipKeyring string
 	// GossipWAN selects longer timeouts for multi-site clusters. It must match on all members.
 	GossipWAN bool
 
 	// Reflection enables gRPC server reflection.
 	Reflection bool
-	// Drills, if set, serves coordd drill requests, which can isolate and restart the node. Use it
-	// only in staging clusters.
-	Drills drillv1.DrillServer
 	// Metrics, if set, holds the node's collector from New until Close. If it is also a
 	// prometheus.Gatherer, the HTTP servers expose it at /metrics.
 	Metrics prometheus.Registerer
@@ -262,7 +261,7 @@ func (c *Config) Validate() error {
 	if c.Policy != nil && c.TLS == nil {
 		reject("Config.Policy", "set", "TLS too, because plaintext has no identities; set Config.TLS")
 	}
-	if leaf := c.TLS.Status().Leaf; c.Policy.CheckRevoked(leaf) != nil {
+	if leaf := c.TLS.Status().Leaf; c.policy().CheckRevoked(leaf) != nil {
 		reject("Config.TLS", leaf.Subject.String(), "a certificate that is not in the revoked list of Config.Policy")
 	}
 	return errors.Join(problems...)
@@ -410,7 +409,7 @@ func (c *Config) sharedSettings() map[string]string {
 		"run-retention": c.RunRetention.String(), "checkpoint-value-bytes": fmt.Sprint(c.Checkpoints.Value),
 		"domain-site": fmt.Sprintf("%x", pins[:4]),
 	}
-	if c.Drills != nil {
+	if c.hooks.Drills != nil {
 		settings["enable-drills"] = "true"
 	}
 	return settings

@@ -80,5 +80,5 @@ func (c *Config) checkPeerCertificate(cert *x509.Certificate) error {
 	if !c.Ephemeral && mux.IsEphemeral(cert) {
 		return errors.New("the certificate is for ephemeral members, but this cluster's members are fixed")
 	}
-	return c.Policy.CheckRevoked(cert)
+	return c.policy().CheckRevoked(cert)
 }

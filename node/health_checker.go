@@ -63,9 +63,9 @@ func (e *env) security() *peerv1.Security {
 	}
 
 	s := &peerv1.Security{
-		PolicyUnhealthy:    !e.cfg.Policy.Healthy(),
-		Revocations:        e.cfg.Policy.Revocations(),
-		PolicyRules:        e.cfg.Policy.Rules(),
+		PolicyUnhealthy:    !e.cfg.policy().Healthy(),
+		Revocations:        e.cfg.policy().Revocations(),
+		PolicyRules:        e.cfg.policy().Rules(),
 		ClientCertificates: e.clientCerts.proto(),
 	}
 

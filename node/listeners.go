@@ -18,6 +18,8 @@ import (
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/coordd/coordd/internal/rpc/admission"
+	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
+	drillv1 "github.com/coordd/coordd/internal/rpc/api/coordd/drill/v1"
 	"github.com/coordd/coordd/internal/rpc/gateway"
 	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/state/runstore"
@@ -25,8 +27,6 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 	"github.com/coordd/coordd/node/internal/statesync"
 	"github.com/coordd/coordd/transport"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
-	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -85,7 +85,7 @@ func (ls *listeners) open(ctx context.Context) error {
 // enforceRevocations closes the connections that each reload of the policy revokes.
 func (ls *listeners) enforceRevocations() {
 	for {
-		reloaded := ls.cfg.Policy.Reloaded()
+		reloaded := ls.cfg.policy().Reloaded()
 		if closed := ls.gate.CloseRevoked(); closed > 0 {
 			ls.log.Warn("closed the connections of revoked certificates", "connections", closed)
 		}
@@ -275,8 +275,8 @@ func (s clusterIDServer) Status(context.Context, *coorddv1.StatusRequest) (*coor
 }
 
 func (ls *listeners) drills() drillv1.DrillServer {
-	if ls.cfg.Drills != nil {
-		return ls.cfg.Drills
+	if ls.cfg.hooks.Drills != nil {
+		return ls.cfg.hooks.Drills
 	}
 	return noDrills{node: ls.cfg.Name}
 }

@@ -4,8 +4,8 @@ import (
 	"context"
 
 	"github.com/coordd/coordd/internal/errs"
+	drillv1 "github.com/coordd/coordd/internal/rpc/api/coordd/drill/v1"
 	"github.com/coordd/coordd/leases"
-	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 )
 
 // noDrills rejects drill requests with a more helpful error than gRPC's "unknown service".

@@ -1,10 +1,3 @@
-// Package node implements an embeddable member of a coordd cluster. A node bootstraps or joins a
-// Raft group and serves leases while it is the leader. With an arbiter, it also takes part in the
-// authority protocol and serves leases in fallback mode.
-//
-// Node has the lifecycle and the public API. The work is done by the types that parts.go lists, and
-// each file is named for its type. Internal packages serve leases (lessor), hold domains (domains),
-// replicate checkpoints and topics (statesync), track members (directory) and run Raft (raftgroup).
 package node
 
 import (
@@ -25,6 +18,10 @@ import (
 	"github.com/coordd/coordd/node/internal/disk/stall"
 	"github.com/coordd/coordd/transport"
 )
+
+// Node has only the lifecycle and the public API. The work is done by the types that parts.go lists,
+// and each file is named for its type. Internal packages serve leases (lessor), hold domains (domains),
+// replicate checkpoints and topics (statesync), track members (directory) and run Raft (raftgroup).
 
 // Fatal errors returned by Node.Err.
 var (
@@ -140,7 +137,7 @@ func (n *Node) start(ctx context.Context) error {
 		n.loops.Go(dataDirWatcher{n.env, func() error { return dir.Touch(n.local.identity()) }}.run)
 	}
 
-	n.loops.Go(func() { n.cfg.Policy.Run(n.ctx, n.log) })
+	n.loops.Go(func() { n.cfg.policy().Run(n.ctx, n.log) })
 	n.syncer.Run(&n.loops)
 	n.loops.Go(func() {
 		<-n.ctx.Done()

@@ -92,7 +92,7 @@ func (n *Node) Handover(ctx context.Context, to string) (AuthorityChange, error)
 }
 
 // Takeover forces a switch to fallback mode. The operator must first make sure that all takeover
-// candidates are down (V4).
+// candidates are down.
 func (n *Node) Takeover(ctx context.Context) (AuthorityChange, error) {
 	return n.authority.Takeover(ctx)
 }
@@ -103,14 +103,14 @@ func (n *Node) ForceFailback(ctx context.Context) (AuthorityChange, error) {
 	return n.authority.ForceFailback(ctx)
 }
 
-// Adopt adds the configured arbiter to a running cluster (N9). This node must be the leader. Every
+// Adopt adds the configured arbiter to a running cluster. This node must be the leader. Every
 // voter must reach the arbiter, no other cluster may have claimed it, and the current leases
 // must fit in the shards.
 func (n *Node) Adopt(ctx context.Context) (AuthorityChange, error) {
 	return n.authority.Adopt(ctx)
 }
 
-// RaiseEpoch raises the cluster's epoch to at least to (N6). If to is 0, it only reports the epoch.
+// RaiseEpoch raises the cluster's epoch to at least to. If to is 0, it only reports the epoch.
 // This node must be the leader, in Raft mode. Current leases keep their tokens. The call is
 // idempotent. Errors match leases.ErrInvalid, leases.ErrUnavailable or leases.ErrUnknownOutcome.
 func (n *Node) RaiseEpoch(ctx context.Context, to uint32) (RaiseEpochResult, error) {

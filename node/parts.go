@@ -7,6 +7,7 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
+	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
 	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/internal/rpc/server"
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
@@ -16,7 +17,6 @@ import (
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/statesync"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
 // parts holds the parts of a node. Each has its own state and locks, and refers only to the parts that
@@ -87,7 +87,7 @@ func newParts(e *env) parts {
 		return nil
 	}
 	if e.cfg.TLS != nil {
-		p.authorizer = server.NewAuthorizer(e.cfg.Policy, e.log)
+		p.authorizer = server.NewAuthorizer(e.cfg.policy(), e.log)
 		e.cfg.Network = gatedNetwork{e.cfg.Network, e.gate}
 		e.gate.Certified = p.authorizer.Certified
 		e.gate.OnCertified = e.clientCerts.observe

@@ -140,7 +140,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 
 	resp.AcceptingEpoch, resp.Duplicates, resp.Domains = p.lessors.acceptingEpoch(), p.dir.Duplicates(),
 		ownDomains(p.domains)
-	resp.DomainQuotas = fullestDomainQuotas(p.domains, p.cfg.Policy)
+	resp.DomainQuotas = fullestDomainQuotas(p.domains, p.cfg.policy())
 	resp.RequestedDomains = p.domains.Demand.Requested()
 	resp.UsedDomains = p.domains.Demand.Used()
 	resp.ReachesArbiter = p.driver != nil && p.driver.arbiterUsable()

@@ -9,9 +9,9 @@ import (
 	"testing"
 
 	"github.com/coordd/coordd/internal/identity"
+	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/leases"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
 // Hello must report either a cluster or the intent to bootstrap one. If it reported neither during

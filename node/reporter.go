@@ -98,7 +98,7 @@ func (rp *reporter) status() Status {
 	le := rp.lessors.active()
 	s := Status{
 		Cluster: self.Cluster, Node: self.Name, State: rp.currentState(), Serving: le != nil,
-		ElectionTimeout: rp.cfg.ElectionTimeout, Drills: rp.cfg.Drills != nil, FeatureLevel: rp.local.level(),
+		ElectionTimeout: rp.cfg.ElectionTimeout, Drills: rp.cfg.hooks.Drills != nil, FeatureLevel: rp.local.level(),
 	}
 
 	rp.fsm.View(func(table *table.Table) {
@@ -128,7 +128,7 @@ func (rp *reporter) status() Status {
 	s.CertificateExpiry, s.Expiring = cert.NotAfter, expiringCertificates(cert, rp.clientCerts.uses())
 	s.GrantErr = rp.health.checkGrants(false)
 	s.RenewErr = ignoreGrace(s.GrantErr)
-	s.PolicyHealthy, s.RejectedRequests = rp.cfg.Policy.Healthy(), rp.authorizer.Rejected()
+	s.PolicyHealthy, s.RejectedRequests = rp.cfg.policy().Healthy(), rp.authorizer.Rejected()
 	s.PendingConns, s.EvictedConns = rp.gate.Stats()
 	s.ShortOfCPU, s.DataDirError = rp.cpus.Short(), rp.dataDirError()
 	if g == nil {
@@ -157,8 +157,8 @@ func (rp *reporter) status() Status {
 
 // quotaUse lists the use of shared resources. le may be nil.
 func (rp *reporter) quotaUse(le *lessor.Lessor, held []Domain) []quotas.Use {
-	ruleQuotas := rp.cfg.Policy.Quotas(auth.Acquire)
-	all := rp.syncer.QuotaUse(ruleQuotas, rp.cfg.Policy.Quotas(auth.Publish))
+	ruleQuotas := rp.cfg.policy().Quotas(auth.Acquire)
+	all := rp.syncer.QuotaUse(ruleQuotas, rp.cfg.policy().Quotas(auth.Publish))
 	all = append(all, rp.gate.Clients.Use(ruleQuotas)...)
 	if le != nil {
 		all = append(all, le.QuotaUse(ruleQuotas)...)
@@ -173,7 +173,7 @@ func (rp *reporter) quotaUse(le *lessor.Lessor, held []Domain) []quotas.Use {
 		}
 	}
 
-	for _, q := range rp.cfg.Policy.Quotas(auth.Read) {
+	for _, q := range rp.cfg.policy().Quotas(auth.Read) {
 		all = append(all, q.Counts()...)
 	}
 
@@ -194,7 +194,7 @@ func (rp *reporter) quotaUse(le *lessor.Lessor, held []Domain) []quotas.Use {
 const maxOtherFullQuotas = 15
 
 // rankQuotas returns the use that is closest to its limit, and the others that are almost full.
-func rankQuotas(all []quotas.Use) (fullest quotas.Use, others []quotas.Use) {
+func rankQuotas(all []quotas.Use) (fullest QuotaUse, others []QuotaUse) {
 	almostFull := func(u quotas.Use) bool { return health.AlmostFull(uint64(u.Used), uint64(u.Limit)) }
 	rank := func(u quotas.Use) float64 {
 		if u.Flag != "" && almostFull(u) {
@@ -208,9 +208,9 @@ func rankQuotas(all []quotas.Use) (fullest quotas.Use, others []quotas.Use) {
 	for i, u := range all {
 		key := [3]string{u.Rule, u.Resource, u.Flag}
 		if i == 0 && u.Used > 0 {
-			fullest = u
+			fullest = QuotaUse(u)
 		} else if almostFull(u) && !seen[key] && len(others) < maxOtherFullQuotas {
-			others = append(others, u)
+			others = append(others, QuotaUse(u))
 		}
 		seen[key] = true
 	}

@@ -22,7 +22,7 @@ type Status struct {
 	GrantErr          error     // why no lease can be acquired through this node or its leader, or nil
 	RenewErr          error     // the same for renewals, which also work in a grace period
 	CertificateExpiry time.Time // zero unless Config.TLS is from transport.LoadTLS
-	PolicyHealthy     bool      // see auth.Policy.Healthy
+	PolicyHealthy     bool      // the last reload of Config.Policy, and request to each issuer, succeeded
 	ShortOfCPU        bool      // other programs starve this node
 	DataDirError      string    // why this node cannot open or change the files in Config.DataDir, or empty
 	RejectedRequests  uint64    // failed authentication or were denied, since the node started
@@ -40,11 +40,11 @@ type Status struct {
 	Members           []Member
 	Unjoined          []Member              // nodes that reach the arbiter but cannot join; only the leader knows them
 	Domains           []Domain              // sorted by name
-	FullestQuota      quotas.Use            // the one closest to its limit; zero if none is in use
-	OtherFullQuotas   []quotas.Use          // up to 15 further ones that are almost full, fullest first
+	FullestQuota      QuotaUse              // the one closest to its limit; zero if none is in use
+	OtherFullQuotas   []QuotaUse            // up to 15 further ones that are almost full, fullest first
 	Expiring          []ExpiringCertificate // this node's certificate or CA, and the first 16 of all members' clients
 	Authority         *AuthorityStatus      // nil without an arbiter
-	Drills            bool                  // Config.Drills is set
+	Drills            bool                  // the node was started by coordd serve --enable-drills
 	JobState          JobStateStatus
 }
 
@@ -74,10 +74,37 @@ type Member struct {
 	settings map[string]string // likewise
 }
 
-// JobStateStatus describes the replication of checkpoints and topics on one node.
+// QuotaUse is how much of a limited resource is in use, by the clients of one policy rule or by all.
+type QuotaUse struct {
+	Rule, Resource string // the policy rule, such as "[tenant/*]", and what is counted
+	Used, Limit    int
+	Flag           string // if the limit is for all clients, the setting that raises it
+}
+
+// Ratio returns the used part of the limit, or 0 for the zero value.
+func (u QuotaUse) Ratio() float64 { return quotas.Use(u).Ratio() }
+
+// JobStateStatus describes the replication of checkpoints and topics on one node. It has these fields:
+//
+//	Checkpoints checkpoints.Status
+//	Synced      bool     // the node has caught up with its peers since it started
+//	Unsynced    []string // names of the members it must still sync with
+//
+//	Topics, Messages int // excluding the journal
+//	TopicBytes       uint64
+//
+//	Connected                int    // members with an open stream
+//	Opened, Rejected, Failed uint64 // stream counts since the node started
+//
+//	Gossip GossipStatus
 type JobStateStatus = statesync.Status
 
-// GossipStatus describes gossip activity since the node started.
+// GossipStatus describes gossip activity since the node started. It has these fields:
+//
+//	Enabled   bool
+//	Members   int    // live members, including this node; 0 until gossip starts
+//	Rejoins   uint64 // attempts to contact a missing member, per address
+//	Conflicts uint64 // announcements of a live member's name from another address
 type GossipStatus = statesync.GossipStatus
 
 // role describes a node that has a Raft group.
@@ -156,7 +183,7 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 	return p
 }
 
-func quotaProto(u quotas.Use) *coorddv1.QuotaUse {
+func quotaProto(u QuotaUse) *coorddv1.QuotaUse {
 	return &coorddv1.QuotaUse{
 		Rule: u.Rule, Resource: u.Resource, Used: uint64(u.Used), Limit: uint64(u.Limit), Flag: u.Flag,
 	}

@@ -1,5 +1,17 @@
-// Package tokens defines the fencing token, a number that increases with each grant of a lease. A
-// resource that records the highest token it has seen can reject writes from former holders.
+// Package tokens defines the fencing token, a number that increases with each grant of a lease. Send a
+// lease's [Token] with each write. A resource that records the highest token it has seen can then
+// reject writes from former holders:
+//
+//	if token < highest {
+//		return errStale
+//	}
+//	highest = token
+//
+// The comparison and the write must be one atomic step. [github.com/coordd/coordd/tokens/guard]
+// does that for common databases and object stores. Use this package directly to pass a token between
+// programs, with [Token.String] and [Parse], or to check it in a resource of your own.
+//
+// Compare only tokens of the same lease name.
 package tokens
 
 import (

@@ -1,4 +1,6 @@
-// Package arbitertest is the conformance suite for arbiter.Store implementations.
+// Package arbitertest is the conformance suite for [arbiter.Store] implementations. If you add a kind
+// of store, call [Run] from a test against a real instance of it. To test an application, use
+// [github.com/coordd/coordd/coorddtest] instead.
 package arbitertest
 
 import (

@@ -1,8 +1,16 @@
-// Package blob stores the arbiter's registers in an Azure Blob Storage container, one block blob per
-// register. Writes are conditional on the blob's ETag. It does its own retries, because the SDK's
-// retries hide whether an earlier try may have taken effect.
+// Package blob keeps a cluster's arbiter in an Azure Blob Storage container. To protect your own blobs
+// with fencing tokens, use [github.com/coordd/coordd/tokens/guard/blob].
+//
+// Most programs give a [URL] to [github.com/coordd/coordd/member] instead of importing this
+// package. If you configure a node yourself, call [Open] and put the store in a
+// [github.com/coordd/coordd/arbiter/replicated.Replica]. Package [arbiter] lists the steps.
+//
+// Each register is one block blob, and writes are conditional on its ETag. The store does its own
+// retries, because the SDK's retries hide whether an earlier try may have taken effect.
 //
 // Never fail the account over to another region: geo-replication is asynchronous and loses writes.
+//
+// [URL]: https://github.com/coordd/coordd/blob/main/docs/reference/stores.md
 package blob
 
 import (

@@ -1,4 +1,9 @@
-// Package check tests whether a store can serve as an arbiter.
+// Package check tests whether a store can serve as an arbiter, as coordd arbiter check does. Call [Run]
+// with a store from one of the packages postgres, dynamodb and blob. It rates the store's settings and
+// latency, and verifies that a conflicting write is rejected.
+//
+// It checks one deployment of a store. To test the code of a new kind of store, use
+// [github.com/coordd/coordd/arbiter/arbitertest].
 package check
 
 import (

@@ -19,7 +19,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// DefaultTimeout limits a call, unless the caller's context sets a tighter limit.
+// DefaultTimeout is 5 s. It limits a call, unless the caller's context sets a tighter limit.
 const DefaultTimeout = remote.DefaultTimeout
 
 // Config locates the table. Credentials come from the SDK's default chain: environment, profile,

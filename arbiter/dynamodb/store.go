@@ -1,6 +1,14 @@
-// Package dynamodb stores the arbiter's registers in a DynamoDB table, one item per register. It
-// uses strongly consistent reads and conditional writes. It does its own retries, because the SDK's
-// retries hide whether an earlier try may have taken effect.
+// Package dynamodb keeps a cluster's arbiter in a DynamoDB table. To protect your own items with
+// fencing tokens, use [github.com/coordd/coordd/tokens/guard/dynamodb].
+//
+// Most programs give a [URL] to [github.com/coordd/coordd/member] instead of importing this
+// package. If you configure a node yourself, call [Open] and put the store in a
+// [github.com/coordd/coordd/arbiter/replicated.Replica]. Package [arbiter] lists the steps.
+//
+// Each register is one item. The store uses strongly consistent reads and conditional writes. It does
+// its own retries, because the SDK's retries hide whether an earlier try may have taken effect.
+//
+// [URL]: https://github.com/coordd/coordd/blob/main/docs/reference/stores.md
 package dynamodb
 
 import (

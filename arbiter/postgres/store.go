@@ -1,7 +1,16 @@
-// Package postgres stores the arbiter's registers in a table of PostgreSQL 12 or later, one row per
-// register. Each call takes one round trip, waits for a durable commit, and refuses a standby.
+// Package postgres keeps a cluster's arbiter in a table of PostgreSQL 12 or later. To protect your own
+// tables with fencing tokens, use [github.com/coordd/coordd/tokens/guard/sql].
+//
+// Most programs give a [URL] to [github.com/coordd/coordd/member] instead of importing this
+// package. If you configure a node yourself, call [Open] and put the store in a
+// [github.com/coordd/coordd/arbiter/replicated.Replica]. Package [arbiter] lists the steps.
+//
+// Each register is one row. Each call takes one round trip, waits for a durable commit, and refuses a
+// standby.
 //
 // Never fail over to an asynchronous replica or restore a backup: both lose writes.
+//
+// [URL]: https://github.com/coordd/coordd/blob/main/docs/reference/stores.md
 package postgres
 
 import (

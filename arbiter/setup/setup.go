@@ -1,4 +1,9 @@
-// Package setup creates the arbiter of a new cluster, as coordd arbiter init does.
+// Package setup creates the arbiter of a new cluster from Go code, such as a provisioning tool. Most
+// people run coordd init or coordd arbiter init instead.
+//
+// Call [Init] once with the empty stores, and keep the ID that it returns in the members'
+// configuration. The members open the arbiter with [replicated.New] and that ID. In tests, [Memory]
+// returns an arbiter that is ready for a node.
 package setup
 
 import (

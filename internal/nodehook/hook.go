@@ -1,4 +1,5 @@
-// Package nodehook lets this module's tests and package coorddtest control a node and replace its parts.
+// Package nodehook lets this module's tests, its drills and package coorddtest control a node and
+// replace its parts.
 package nodehook
 
 import (
@@ -10,6 +11,7 @@ import (
 	"github.com/coordd/coordd/fsm"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	drillv1 "github.com/coordd/coordd/internal/rpc/api/coordd/drill/v1"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases"
 )
@@ -27,6 +29,8 @@ type Hooks struct {
 	Now func() time.Time
 	// Raft, if set, can modify the Raft configuration.
 	Raft func(*raft.Config)
+	// Drills, if set, serves the requests of coordd drill, which can isolate and restart the node.
+	Drills drillv1.DrillServer
 }
 
 // WrapLog applies the Log hook.

@@ -1,5 +1,9 @@
 // Package clock provides monotonic time that keeps running while the machine is suspended. Go's own
 // monotonic clock stops during suspend, so an expired lease would look valid after a resume.
+//
+// Clients and nodes use [System] by default, so most programs do not need this package. Use [Wait] or
+// [AfterFunc] for a deadline of your own that must count a suspend. In a [testing/synctest] bubble, give
+// clients and nodes a clock from [NewRuntime], as [github.com/coordd/coordd/coorddtest] does.
 package clock
 
 import (

@@ -1,5 +1,3 @@
-// Package runs defines the records that let a job run once per key, such as a billing date. Use
-// client.RunOnce to run such a job. See docs/guides/once.md.
 package runs
 
 import (

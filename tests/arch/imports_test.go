@@ -42,7 +42,7 @@ const (
 // matching row applies. Only coorddtest may import test code, so no program links it.
 var components = []struct{ packages, mayImport patterns }{
 	{utilities + " tokens leases/clock arbiter vclock internal/state/memsnapshot", ""},
-	{"transport/api/... internal/rpc/api/...", "transport/api/..."},
+	{"transport/api/... internal/rpc/api/...", "transport/api/... internal/rpc/api/..."},
 	{"tokens/guard/...", "tokens/..."},
 	{"leases/... internal/protocol/quotas internal/protocol/timing", "tokens leases"},
 	{"internal/protocol/table", "tokens leases internal/protocol/quotas"},
@@ -102,9 +102,10 @@ var components = []struct{ packages, mayImport patterns }{
 	},
 	{
 		drills, apiTypes + drills + "internal/rpc/auth internal/health internal/scheduler/clienthook " +
+			"internal/nodehook internal/rpc/api/... " +
 			"arbiter/replicated arbiter/setup client node transport transport/api/... internal/protocol/authority",
 	},
-	{"internal/config/...", apiTypes + "arbiter/... client node transport internal/rpc/auth internal/config/..."},
+	{"internal/config/...", apiTypes + "arbiter/... client node transport internal/config/..."},
 	{
 		"cmd/coordd/internal/uicmd",
 		"cmd/coordd/internal/cli transport transport/api/... internal/health internal/rpc/gateway internal/rpc/server",
@@ -113,7 +114,8 @@ var components = []struct{ packages, mayImport patterns }{
 	{
 		"cmd/... examples/...",
 		apiTypes + engines + drills + `cmd/... internal/config/... member client node fsm internal/protocol/table
-		transport transport/api/... internal/rpc/auth arbiter/... tokens/... internal/health cmd/coordd/internal/locktable internal/identity internal/pki
+		transport transport/api/... internal/rpc/api/... internal/rpc/auth arbiter/... tokens/...
+		internal/health cmd/coordd/internal/locktable internal/identity internal/pki
 		internal/scheduler/...`,
 	},
 }

@@ -5,4 +5,4 @@ lint:
 breaking:
   use: [FILE]
   ignore_only:
-    FILE_SAME_GO_PACKAGE: [coordd/peer] # its Go package is internal
+    FILE_SAME_GO_PACKAGE: [coordd/admin, coordd/drill, coordd/peer] # their Go packages are internal

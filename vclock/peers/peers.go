@@ -1,4 +1,7 @@
-// Package peers defines the member, confirmation and error types shared by checkpoints and topics.
+// Package peers defines how many members must store a checkpoint or a message before the write
+// succeeds, and the errors if too few can be reached. Pass a [Confirmation] to the calls of
+// [github.com/coordd/coordd/client] that save or publish, and test their errors for [ErrUnconfirmed]
+// and [ErrBehind]. The default, [Auto], suits most programs.
 package peers
 
 import (

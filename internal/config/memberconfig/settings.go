@@ -14,7 +14,6 @@ import (
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/config/storeurl"
-	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/node"
@@ -157,7 +156,7 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) (c node.Config, e
 	}
 
 	if s.policy != "" {
-		if c.Policy, err = auth.LoadPolicy(s.policy); err != nil {
+		if c.Policy, err = node.LoadPolicy(s.policy); err != nil {
 			return c, s.style.Errorf("%v", err)
 		}
 	}

@@ -10,10 +10,10 @@ import (
 	reflectionv1alpha "google.golang.org/grpc/reflection/grpc_reflection_v1alpha"
 
 	verdict "github.com/coordd/coordd/internal/health"
+	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
+	drillv1 "github.com/coordd/coordd/internal/rpc/api/coordd/drill/v1"
 	"github.com/coordd/coordd/internal/rpc/auth"
 	"github.com/coordd/coordd/leases"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
-	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 	"github.com/coordd/coordd/vclock/topics"
 )

@@ -9,11 +9,11 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/coordd/coordd/internal/history"
+	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
 // Operator breaks leases from its own host, using the RPC with which members forward such requests

@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
 )
 
@@ -227,12 +228,12 @@ func TestTenantStopsNoOtherJobInFallbackMode(t *testing.T) {
 }
 
 func (l *loadTest) checkTenantIsNamed(nodes ...int) {
-	var all []quotas.Use
+	var all []node.QuotaUse
 	for _, i := range nodes {
 		s := l.Node(i).Status()
 		all = append(append(all, s.FullestQuota), s.OtherFullQuotas...)
 	}
-	if !slices.ContainsFunc(all, func(u quotas.Use) bool {
+	if !slices.ContainsFunc(all, func(u node.QuotaUse) bool {
 		return u.Rule == "[tenant/*]" && u.Resource == quotas.ArbiterWait && u.Ratio() >= 1
 	}) {
 		l.Violationf("status shows %+v, want the tenant's wait for the arbiter", all)

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/pki"
-	"github.com/coordd/coordd/internal/rpc/auth"
+	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
 )
 
@@ -29,11 +29,11 @@ func (c *Cluster) initTLS() {
 }
 
 // loadPolicy returns a policy for one node, or nil if the cluster has none.
-func (c *Cluster) loadPolicy() *auth.Policy {
+func (c *Cluster) loadPolicy() *node.Policy {
 	if c.certs == "" {
 		return nil
 	}
-	policy, err := auth.LoadPolicy(c.policyFile())
+	policy, err := node.LoadPolicy(c.policyFile())
 	if err != nil {
 		c.t.Fatal(err)
 	}

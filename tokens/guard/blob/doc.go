@@ -12,10 +12,13 @@
 //		})
 //	})
 //
+// Here c is a client from [github.com/coordd/coordd/client]. The guard reads the fencing token from the
+// context. Package [guard] describes the guarantees and errors, and lists the guards for other stores.
+//
 // Each blob has its own token, stored in its metadata with the percent-encoded lease name and a
 // write ID. Every write is conditional on the blob's ETag. A claim updates only the metadata, which
 // changes the ETag and so fails a former holder's upload. Blobs that the new holder has not
-// claimed, read or written are not protected. docs/reference/guards.md lists the requests, costs
+// claimed, read or written are not protected. The [reference] lists the requests, costs
 // and limitations.
 //
 // # Blobs
@@ -34,4 +37,6 @@
 // then read the publication. Remove an object only if it is not listed, is older than the longest
 // Publish, and has been unlisted for longer than the longest read. An age-based lifecycle rule is
 // safe only if you always publish again before the current files expire.
+//
+// [reference]: https://github.com/coordd/coordd/blob/main/docs/reference/guards.md#azure-blob-storage
 package blobguard

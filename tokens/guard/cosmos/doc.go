@@ -12,13 +12,16 @@
 //		})
 //	})
 //
+// Here c is a client from [github.com/coordd/coordd/client]. The guard reads the fencing token from the
+// context. Package [guard] describes the guarantees and errors, and lists the guards for other stores.
+//
 // Each lease has one fence document per partition, with the ID "fence-" plus its name in base64url.
 // Every write is a transactional batch that starts with a conditional patch of the fence. After a
 // claim, no lower token can change that partition through the guard. For containers that are
-// partitioned by /id, use PerDocument.
+// partitioned by /id, use [PerDocument].
 //
 // The guard reads the container's properties before its first request. With Entra ID, this needs
-// the action Microsoft.DocumentDB/databaseAccounts/readMetadata. docs/reference/guards.md lists the
+// the action Microsoft.DocumentDB/databaseAccounts/readMetadata. The [reference] lists the
 // requests, costs and limitations, including the effect of consistency levels.
 //
 // # Document format
@@ -34,4 +37,6 @@
 //
 // Delete leaves a tombstone with last_fencing_deleted true, which your own queries must exclude. A
 // document without a token counts as token 0.
+//
+// [reference]: https://github.com/coordd/coordd/blob/main/docs/reference/guards.md#cosmos-db
 package cosmos

@@ -12,8 +12,11 @@
 //		)
 //	})
 //
-// The table must have a single string key (see Key). The guard needs dynamodb:GetItem, PutItem,
-// UpdateItem and ConditionCheckItem on it. docs/reference/guards.md lists the requests, costs and
+// Here c is a client from [github.com/coordd/coordd/client]. The guard reads the fencing token from the
+// context. Package [guard] describes the guarantees and errors, and lists the guards for other stores.
+//
+// The table must have a single string key (see [Key]). The guard needs dynamodb:GetItem, PutItem,
+// UpdateItem and ConditionCheckItem on it. The [reference] lists the requests, costs and
 // limitations.
 //
 // # Shared fence
@@ -27,7 +30,7 @@
 //
 // # Per-item tokens
 //
-// With PerItem, a write is one conditional PutItem. A former holder can still write the items that
+// With [PerItem], a write is one conditional PutItem. A former holder can still write the items that
 // the new holder has not claimed.
 //
 // # Item format
@@ -35,5 +38,7 @@
 // A document is stored in the binary attribute data (at most 400,000 bytes), together with
 // last_fencing_token (a number), last_fencing_scope and last_fencing_write. Put replaces all of an
 // item's attributes, while a claim preserves the others. Delete leaves a tombstone with
-// last_fencing_deleted true (see ExpireTombstones).
+// last_fencing_deleted true (see [ExpireTombstones]).
+//
+// [reference]: https://github.com/coordd/coordd/blob/main/docs/reference/guards.md#dynamodb
 package dynamodb

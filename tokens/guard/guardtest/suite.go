@@ -1,8 +1,9 @@
-// Package guardtest is the conformance suite for guards. Run it against the real store when you
-// write a new guard.
+// Package guardtest is the conformance suite for guards. When you write a new guard, describe its store
+// in a [Store], and call [Run] from a test against a real instance. To test an application, use
+// [github.com/coordd/coordd/tokens/guard/memory] instead.
 //
-// Each case opens several guards, drops or delays their requests with an Injector, and inspects the
-// store directly. RunMutants verifies that the suite detects common bugs on that store.
+// Each case opens several guards, drops or delays their requests with an [Injector], and inspects the
+// store directly. [RunMutants] verifies that the suite detects common bugs on that store.
 package guardtest
 
 import (

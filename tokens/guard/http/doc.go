@@ -7,8 +7,11 @@
 //		func(string) guard.Guard { return fence })
 //	http.Handle("/invoices/", guarded(invoices))
 //
-// Rejected requests get a Problem response and do not reach the handler. On the client, Transport
-// adds the token from the request's context, and ErrorFromResponse decodes rejections.
+// Rejected requests get a [Problem] response and do not reach the handler. On the client, [Transport]
+// adds the token from the request's context, and [ErrorFromResponse] decodes rejections.
+//
+// Use this package when the holder of a lease writes through your service. If it writes to a data
+// store itself, use that store's guard; package [guard] lists them.
 //
 // # Headers
 //
@@ -26,7 +29,7 @@
 //
 // A request that was already accepted can still finish after a newer holder's request. To prevent
 // that, have the handler write through a guard with the same scope (the fence is in the request's
-// context; see WriteError), or use Drain if the service is a single process.
+// context; see [WriteError]), or use [Drain] if the service is a single process.
 //
 // Requests with the same token are neither ordered nor deduplicated. Authenticate callers first,
 // because any caller can lock out the others by sending a high token.

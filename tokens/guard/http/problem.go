@@ -28,7 +28,7 @@ const (
 	// TypeStale (412) means that a higher token was accepted, so the caller has lost the lease.
 	TypeStale = typePrefix + "TypeStale"
 	// TypeState (503) means that the token could not be checked. Retry the request. If the error
-	// persists, see "Repair" in docs/reference/guards.md.
+	// persists, see https://github.com/coordd/coordd/blob/main/docs/reference/guards.md#repair.
 	TypeState = typePrefix + "TypeState"
 	// TypeDraining (503) means that older requests did not finish in time. Retry the request.
 	TypeDraining = typePrefix + "TypeDraining"

@@ -1,5 +1,5 @@
 // Package s3guard guards objects in Amazon S3 and in compatible stores that enforce If-Match and
-// If-None-Match on PutObject (see Guard.Check).
+// If-None-Match on PutObject (see [Guard.Check]).
 //
 //	g := s3guard.New(client, "billing", "nightly-billing") // bucket, lease name
 //	err := c.Run(ctx, "nightly-billing", func(ctx context.Context) error {
@@ -13,11 +13,14 @@
 //		})
 //	})
 //
+// Here c is a client from [github.com/coordd/coordd/client]. The guard reads the fencing token from the
+// context. Package [guard] describes the guarantees and errors, and lists the guards for other stores.
+//
 // Each key has its own token. An S3 ETag covers only an object's content, so the object at the key
 // is a small JSON manifest with the token, the lease name, a write ID and the name of a data
 // object. A write uploads the data under a unique name and then replaces the manifest, conditional
 // on its ETag. A claim replaces only the manifest. Keys that the new holder has not claimed, read
-// or written are not protected. docs/reference/guards.md lists the requests, costs and limitations.
+// or written are not protected. The [reference] lists the requests, costs and limitations.
 //
 // The guard needs s3:GetObject, s3:PutObject, s3:DeleteObject and s3:ListBucket. Without the last
 // one, S3 returns 403 instead of 404 and the guard cannot create keys.
@@ -44,4 +47,6 @@
 // then read the publication. Remove an object only if it is not listed, is older than the longest
 // Publish, and has been unlisted for longer than the longest read. An age-based lifecycle rule is
 // safe only if you always publish again before the current files expire.
+//
+// [reference]: https://github.com/coordd/coordd/blob/main/docs/reference/guards.md#s3
 package s3guard

@@ -12,8 +12,21 @@
 //		})
 //	})
 //
-// Protect guards a PostgreSQL transaction that you began yourself, for example with pgx or GORM.
-// A Guard also implements guard.Documents on its own table (see Table).
+// Here c is a client from [github.com/coordd/coordd/client]. The guard reads the fencing token from the
+// context that c passes to the function. That also works in a job from c.Cron. The guard's scope must be
+// the name of the lease or job. Once a newer holder has used the guard, a former holder's calls fail
+// with [guard.ErrStale] and change nothing.
+//
+// Use [Guard.WithinTx] for a transaction, and [Guard.Exec] for one statement. [Protect] guards a
+// PostgreSQL transaction that you began yourself, for example with pgx or GORM. A Guard also implements
+// [guard.Documents] on its own table (see [Table]). Statements that you send through db directly are
+// not guarded.
+//
+// A guard does not make a job idempotent. If a process dies after its commit, but before the run is
+// recorded, the job runs again. Put the run's key or time in a unique column to detect that.
+//
+// In tests, use the dialect [SQLite] with a driver such as modernc.org/sqlite, and a client from
+// [github.com/coordd/coordd/coorddtest].
 //
 // # Guarantees
 //
@@ -21,7 +34,7 @@
 // and proceeds only if the row has its token. One holder's transactions therefore run concurrently,
 // and a newer holder's claim waits for them to end. After the claim, no lower token can commit a
 // guarded transaction. Except in SQLite, the server ends the transaction of a stopped holder (see
-// IdleTimeout).
+// [IdleTimeout]).
 //
 // WithinTx also writes a random ID, its commit marker, to coordd_fence_write. If COMMIT
 // gets no response, the guard takes the fence's exclusive lock to wait for the transaction, and
@@ -35,5 +48,7 @@
 //   - MySQL needs InnoDB tables and connections with autocommit on.
 //   - Guarded transactions must not modify the guard's document table.
 //
-// docs/reference/guards.md lists the relevant settings, and the statements for other languages.
+// The [reference] lists the relevant settings, and the statements for other languages.
+//
+// [reference]: https://github.com/coordd/coordd/blob/main/docs/reference/guards.md#sql-databases
 package sqlguard

@@ -8,9 +8,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/tokens"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
 func newAuthorityRaiseEpoch() *cobra.Command {

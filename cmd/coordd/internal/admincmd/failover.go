@@ -12,9 +12,9 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/errs"
+	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
 // Values of failover --to.

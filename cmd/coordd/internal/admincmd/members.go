@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
+	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
 )
 
 // NewRemove returns the member remove command.

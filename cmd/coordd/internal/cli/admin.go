@@ -18,10 +18,10 @@ import (
 
 	"github.com/coordd/coordd/internal/config/flagset"
 	"github.com/coordd/coordd/internal/errs"
+	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 

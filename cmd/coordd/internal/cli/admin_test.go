@@ -9,9 +9,9 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/coordd/coordd/internal/errs"
+	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/transport"
-	adminv1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
 )
 
 func TestAdminReportsARejectedCertificate(t *testing.T) {

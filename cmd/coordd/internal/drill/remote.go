@@ -10,11 +10,11 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/cmd/coordd/internal/drill/subject"
+	drillv1 "github.com/coordd/coordd/internal/rpc/api/coordd/drill/v1"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/transport"
-	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 

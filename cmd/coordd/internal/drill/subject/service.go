@@ -12,10 +12,11 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/drill/links"
+	"github.com/coordd/coordd/internal/nodehook"
+	drillv1 "github.com/coordd/coordd/internal/rpc/api/coordd/drill/v1"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
-	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 )
 
 const (
@@ -61,7 +62,7 @@ func NewService(config node.Config) (*Service, error) {
 		fatal: make(chan struct{}),
 	}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
-	config.Drills = s
+	nodehook.Set(&config, nodehook.Hooks{Drills: s})
 	s.config = config
 	s.subject = New(config, s.links, rand.New(rand.NewPCG(rand.Uint64(), 0)))
 	return s, nil

@@ -12,9 +12,9 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/cmd/coordd/internal/drill/links"
 	"github.com/coordd/coordd/internal/faulty"
+	drillv1 "github.com/coordd/coordd/internal/rpc/api/coordd/drill/v1"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
-	drillv1 "github.com/coordd/coordd/transport/api/coordd/drill/v1"
 )
 
 // ArbiterFault is a fault that affects a node's calls to the arbiter.

@@ -9,7 +9,7 @@
 package peerv1
 
 import (
-	v1 "github.com/coordd/coordd/transport/api/coordd/admin/v1"
+	v1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
 	v11 "github.com/coordd/coordd/transport/api/coordd/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"

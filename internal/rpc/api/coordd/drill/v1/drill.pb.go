@@ -501,7 +501,7 @@ const file_coordd_drill_v1_drill_proto_rawDesc = "" +
 	"\bDescribe\x12 .coordd.drill.v1.DescribeRequest\x1a!.coordd.drill.v1.DescribeResponse\x12I\n" +
 	"\x06Inject\x12\x1e.coordd.drill.v1.InjectRequest\x1a\x1f.coordd.drill.v1.InjectResponse\x12L\n" +
 	"\aRestart\x12\x1f.coordd.drill.v1.RestartRequest\x1a .coordd.drill.v1.RestartResponse\x12O\n" +
-	"\bHandover\x12 .coordd.drill.v1.HandoverRequest\x1a!.coordd.drill.v1.HandoverResponseB@Z>github.com/coordd/coordd/transport/api/coordd/drill/v1;drillv1b\x06proto3"
+	"\bHandover\x12 .coordd.drill.v1.HandoverRequest\x1a!.coordd.drill.v1.HandoverResponseBCZAgithub.com/coordd/coordd/internal/rpc/api/coordd/drill/v1;drillv1b\x06proto3"
 
 var (
 	file_coordd_drill_v1_drill_proto_rawDescOnce sync.Once

@@ -888,7 +888,7 @@ const file_coordd_admin_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"RaiseEpoch\x12\".coordd.admin.v1.RaiseEpochRequest\x1a#.coordd.admin.v1.RaiseEpochResponse\x12U\n" +
 	"\n" +
-	"GossipKeys\x12\".coordd.admin.v1.GossipKeysRequest\x1a#.coordd.admin.v1.GossipKeysResponseB@Z>github.com/coordd/coordd/transport/api/coordd/admin/v1;adminv1b\x06proto3"
+	"GossipKeys\x12\".coordd.admin.v1.GossipKeysRequest\x1a#.coordd.admin.v1.GossipKeysResponseBCZAgithub.com/coordd/coordd/internal/rpc/api/coordd/admin/v1;adminv1b\x06proto3"
 
 var (
 	file_coordd_admin_v1_admin_proto_rawDescOnce sync.Once
