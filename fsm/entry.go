@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/coordd/coordd/internal/protocol/table"
-	"github.com/coordd/coordd/leases"
+	"github.com/coordd/coordd/internal/version/format"
 )
 
 // Entry is the payload of a Raft log entry: a batch of ops, the commands to the lease table, and the
@@ -35,7 +35,7 @@ const (
 // appendEntryHeader appends everything that precedes an entry's ops. It has no count of them, so the
 // Proposer can append ops until the entry is full.
 func appendEntryHeader(buf []byte, term uint64) []byte {
-	buf = table.AppendHeader(buf, entryMagic, entryVersion, leases.FirstRelease)
+	buf = table.AppendHeader(buf, entryMagic, entryVersion, format.FirstRelease)
 	return binary.AppendUvarint(buf, term)
 }
 
@@ -48,8 +48,8 @@ func (e Entry) Encode() []byte {
 	return data
 }
 
-// DecodeEntry is the inverse of Encode. Its error matches leases.ErrUnreadable for an entry from a
-// newer release, and leases.ErrCorrupt for invalid data.
+// DecodeEntry is the inverse of Encode. Its error matches format.ErrUnreadable for an entry from a
+// newer release, and format.ErrCorrupt for invalid data.
 func DecodeEntry(data []byte) (Entry, error) { return decodeEntry(data, nil) }
 
 // decodeEntry is like DecodeEntry, but reuses opsBuf for the entry's ops.
@@ -58,7 +58,7 @@ func decodeEntry(data []byte, opsBuf []table.Op) (Entry, error) {
 	if err != nil {
 		return Entry{}, fmt.Errorf("log entry: %w", err)
 	}
-	if err := leases.CheckVersion("log entry", version, entryVersion, firstRelease); err != nil {
+	if err := format.CheckVersion("log entry", version, entryVersion, firstRelease); err != nil {
 		return Entry{}, err
 	}
 
@@ -66,7 +66,7 @@ func decodeEntry(data []byte, opsBuf []table.Op) (Entry, error) {
 	term, size := binary.Uvarint(rest)
 	padded := size > 1 && rest[size-1] == 0
 	if size <= 0 || padded {
-		return Entry{}, fmt.Errorf("log entry: %w: invalid term", leases.ErrCorrupt)
+		return Entry{}, fmt.Errorf("log entry: %w: invalid term", format.ErrCorrupt)
 	}
 	rest = rest[size:]
 
@@ -74,14 +74,14 @@ func decodeEntry(data []byte, opsBuf []table.Op) (Entry, error) {
 	var decoder table.OpDecoder
 	for len(rest) > 0 {
 		if len(ops) == maxOps {
-			return Entry{}, fmt.Errorf("log entry: %w: more than %d ops", leases.ErrCorrupt, maxOps)
+			return Entry{}, fmt.Errorf("log entry: %w: more than %d ops", format.ErrCorrupt, maxOps)
 		}
 
 		ops = append(ops, table.Op{})
 		rest, err = decoder.Decode(rest, &ops[len(ops)-1])
 		if err != nil {
 			// For an op from a newer release, only the header can say which release is needed.
-			if unreadable, ok := errors.AsType[*leases.UnreadableError](err); ok {
+			if unreadable, ok := errors.AsType[*format.UnreadableError](err); ok {
 				unreadable.Since = firstRelease
 			}
 			return Entry{}, fmt.Errorf("log entry, op %d: %w", len(ops), err)

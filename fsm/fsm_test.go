@@ -13,6 +13,7 @@ import (
 
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/table"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -77,8 +78,8 @@ func TestUnreadableEntryHaltsFSM(t *testing.T) {
 			if fatal == nil || !strings.Contains(fatal.Error(), "entry 2") {
 				t.Fatalf("got %v, want a fatal error that names entry 2", fatal)
 			}
-			if name != "corrupt" && !errors.Is(fatal, leases.ErrUnreadable) {
-				t.Errorf("got %v, want %v", fatal, leases.ErrUnreadable)
+			if name != "corrupt" && !errors.Is(fatal, format.ErrUnreadable) {
+				t.Errorf("got %v, want %v", fatal, format.ErrUnreadable)
 			}
 			if name == "newer version" && !strings.Contains(fatal.Error(), "9.9.0") {
 				t.Errorf("got %v, want the release that can read it", fatal)

@@ -262,14 +262,6 @@ func IsClientLimit(err error) bool {
 	return ok && e.Resource == ResourceClients
 }
 
-// MemoryFlag returns ExhaustedError.Flag for a flag whose default a memory limit may have lowered to limit.
-func MemoryFlag(flag string, limit, defaultLimit uint64) string {
-	if limit >= defaultLimit {
-		return flag
-	}
-	return "the members' memory limit, or " + flag + " if it is set"
-}
-
 // MissedError means that a watch position is too old, or is not in the node's history. List the
 // leases again and watch from the list's position. It matches ErrMissed.
 type MissedError struct {

@@ -85,10 +85,6 @@ func TestErrorMessagesAndSentinels(t *testing.T) {
 			&GraceError{Epoch: 4, Remaining: 9*time.Second + 1}, ErrGrace,
 			"grace period after the takeover in epoch 4: new grants resume within 9s",
 		},
-		{
-			&UnreadableError{Format: "log entry", Version: 2, MaxVersion: 1, Since: "0.4.0"}, ErrUnreadable,
-			"log entry of version 2: this release reads up to 1; upgrade to 0.4.0 or later",
-		},
 	} {
 		if got := c.err.Error(); got != c.want {
 			t.Errorf("%T: got %q, want %q", c.err, got, c.want)
@@ -97,7 +93,7 @@ func TestErrorMessagesAndSentinels(t *testing.T) {
 		for _, sentinel := range []error{
 			ErrHeld, ErrNotHeld, ErrLost, ErrExpired, ErrReleased, ErrNotLeader, ErrNoQuorum, ErrUnavailable,
 			ErrUnknownOutcome,
-			ErrWrongCluster, ErrInvalid, ErrExhausted, ErrGrace, ErrMissed, ErrClosed, ErrUnreadable, ErrCorrupt,
+			ErrWrongCluster, ErrInvalid, ErrExhausted, ErrGrace, ErrMissed, ErrClosed,
 		} {
 			if got, want := errors.Is(wrapped, sentinel), sentinel == c.is ||
 				sentinel == ErrLost && c.is == ErrNotHeld; got != want {
@@ -125,38 +121,5 @@ func TestEndReasonNamesAndValuesAreStable(t *testing.T) {
 		if int(reason) != n {
 			t.Errorf("%v: got number %d, want %d", reason, reason, n)
 		}
-	}
-}
-
-func TestUnreadableError(t *testing.T) {
-	for _, c := range []struct {
-		err  UnreadableError
-		want string
-	}{
-		{
-			UnreadableError{Format: "log entry", Version: 3, MaxVersion: 1, Since: "0.4.0"},
-			"log entry of version 3: this release reads up to 1; upgrade to 0.4.0 or later",
-		},
-		{
-			UnreadableError{Format: "log entry", Version: 3, Since: "0.4.0"},
-			"log entry of version 3: not supported by this release; upgrade to 0.4.0 or later",
-		},
-		{
-			UnreadableError{Format: "op of kind 9", Since: "0.4.0"},
-			"op of kind 9: not supported by this release; upgrade to 0.4.0 or later",
-		},
-		{UnreadableError{Format: "op of kind 9"}, "op of kind 9: not supported by this release; upgrade coordd"},
-	} {
-		if got := c.err.Error(); got != c.want {
-			t.Errorf("got %q, want %q", got, c.want)
-		}
-	}
-	if err := CheckVersion("lease table", 1, 1, "0.1.0"); err != nil {
-		t.Errorf("version 1 of 1: got %v", err)
-	}
-	err := CheckVersion("lease table", 2, 1, "0.4.0")
-	if want := "lease table of version 2: this release reads up to 1; upgrade to 0.4.0 or later"; err == nil ||
-		err.Error() != want {
-		t.Errorf("version 2 of 1: got %v, want %s", err, want)
 	}
 }

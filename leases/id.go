@@ -2,7 +2,6 @@ package leases
 
 import (
 	"crypto/rand"
-	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
 	"unicode/utf8"
@@ -16,13 +15,6 @@ func NewID() ID {
 	var id ID
 	rand.Read(id[:])
 	return id
-}
-
-// WaiterID returns the public ID of a queued attempt: the first half of the SHA-256 hash of both
-// IDs. The session ID is secret, so no other client can queue under the same waiter ID.
-func WaiterID(session, attempt ID) ID {
-	sum := sha256.Sum256(append(session[:], attempt[:]...))
-	return ID(sum[:])
 }
 
 // ParseID parses 32 hexadecimal digits. Any error is an *InvalidError.

@@ -14,7 +14,6 @@ import (
 const (
 	MinTTL        = time.Second
 	DefaultTTL    = 20 * time.Second
-	MinCommandTTL = 3 * time.Second // minimum for coordd run
 	MaxTTL        = 5 * time.Minute
 	MaxName       = 512 // bytes
 	MaxAttributes = 512 // bytes

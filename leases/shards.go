@@ -16,9 +16,6 @@ const (
 	MaxShardBytes     = 256 << 10
 )
 
-// ShardHash identifies the hash function used by Shards.Of.
-const ShardHash = "fnv-1a-64"
-
 // Of returns the shard index for a lease name: its 64-bit FNV-1a hash modulo Count.
 func (s Shards) Of(name string) uint32 {
 	const offset, prime = 14695981039346656037, 1099511628211

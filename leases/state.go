@@ -58,7 +58,7 @@ type Page struct {
 // Waiter is a client queued for a lease.
 type Waiter struct {
 	Position int // 1 is the front of the queue
-	ID       ID  // identifies the waiter to Transfer; see WaiterID
+	ID       ID  // identifies the waiter to Transfer
 	Owner    Owner
 	Waiting  time.Duration // time spent in this leader's queue
 }

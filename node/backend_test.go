@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
@@ -66,7 +67,7 @@ func TestReadsOnEveryMember(t *testing.T) {
 	var from leases.Position
 	for _, n := range nodes {
 		from = checkReads(ctx, t, n, held,
-			leases.Waiter{ID: leases.WaiterID(b.id, waiter.Attempt), Owner: waiter.Owner})
+			leases.Waiter{ID: proof.WaiterID(b.id, waiter.Attempt), Owner: waiter.Owner})
 		if n != leader {
 			checkRedirects(ctx, t, n, leader)
 		}

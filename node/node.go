@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/logqueue"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/version"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/await"
@@ -31,7 +32,7 @@ var (
 	// ErrDiskFailed means that a disk write failed.
 	ErrDiskFailed = stall.ErrFailed
 	// ErrUnreadableOp means that the log contains an op from a newer release.
-	ErrUnreadableOp = leases.ErrUnreadable
+	ErrUnreadableOp = format.ErrUnreadable
 	// ErrFeatureLevel means that this release does not support the feature level of its cluster.
 	// Start returns it too.
 	ErrFeatureLevel = version.ErrLevel

@@ -22,6 +22,7 @@ import (
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/internal/state/topicsync"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/runs"
 	"github.com/coordd/coordd/tokens/guard"
@@ -47,7 +48,7 @@ var sentinels = map[string]error{
 
 // local lists the sentinels that are never sent as errors.
 var local = map[string]error{
-	"ErrUnreadable": leases.ErrUnreadable, "ErrCorrupt": leases.ErrCorrupt,
+	"ErrUnreadable": format.ErrUnreadable, "ErrCorrupt": format.ErrCorrupt,
 	"ErrStateLost": checkpoints.ErrStateLost, // a field of the response
 	"ErrMalformed": topicsync.ErrMalformed,   // only between members
 }

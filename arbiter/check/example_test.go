@@ -3,25 +3,27 @@ package check_test
 import (
 	"context"
 	"fmt"
-	"log"
-	"time"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/arbiter/check"
-	"github.com/coordd/coordd/arbiter/postgres"
 )
 
+// memoryStore stands for a store from postgres.Open, dynamodb.Open or blob.Open.
+type memoryStore struct{ *arbiter.Memory }
+
+func (memoryStore) Settings(context.Context) []check.Finding {
+	return []check.Finding{check.Warn("durability", "the registers are in memory")}
+}
+
 func ExampleRun() {
-	store, err := postgres.Open(postgres.Config{Host: "db.example.com", Database: "app", User: "coordd"})
-	if err != nil {
-		log.Fatal(err)
-	}
-	defer store.Close()
+	store := memoryStore{arbiter.NewMemory()}
 
-	limits := check.Limits{Warn: 100 * time.Millisecond, Reason: "renewals wait for the store after a takeover"}
-	report := check.Run(context.Background(), store, limits)
-
+	report := check.Run(context.Background(), store, check.Limits{})
 	for _, finding := range report.Findings {
-		fmt.Println(finding)
+		fmt.Println(finding.Check, finding.Severity) // Detail says how to fix it
 	}
-	fmt.Println("usable:", report.Severity() != check.Failed)
+	// Output:
+	// durability warning
+	// read ok
+	// write ok
 }

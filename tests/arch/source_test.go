@@ -23,6 +23,7 @@ import (
 var deterministic = map[string][]string{
 	"leases":                  {"id.go"}, // generates client IDs
 	"internal/protocol/table": nil,
+	"internal/version/format": nil,
 	"internal/binenc":         nil,
 	"fsm":                     {"proposer.go", "watch.go"}, // run only on the leader or for watchers
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -330,7 +331,7 @@ func TestForeignRootIsNeverOverwritten(t *testing.T) {
 		{"unknown field", []byte(`{"format":1,"x":2}`), ErrForeign},
 		{"empty object", []byte(`{}`), ErrForeign},
 		{"another cluster", r.Encode(), ErrForeign},
-		{"a later release", []byte(`{"format":2,"x":2}`), leases.ErrUnreadable},
+		{"a later release", []byte(`{"format":2,"x":2}`), format.ErrUnreadable},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			w := newHarness(t)

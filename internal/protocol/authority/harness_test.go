@@ -9,6 +9,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 )
@@ -24,7 +25,7 @@ const (
 )
 
 var params = Params{
-	LeaseMs: lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
+	LeaseMs: lease.Milliseconds(), MaxClockDrift: leases.MaxClockDrift, Hash: format.ShardHash,
 	Shards: leases.Shards{Count: 4, Bytes: leases.MinShardBytes}, MinGraceMs: ceiling.Milliseconds(),
 }
 

@@ -256,7 +256,7 @@ func (m *Machine) Version() arbiter.Version {
 }
 
 // Err returns an error while this node cannot use the root register. The node then writes nothing.
-// The error matches ErrForeign, ErrRemoved, ErrMemberKind, arbiter.ErrDamaged, leases.ErrUnreadable
+// The error matches ErrForeign, ErrRemoved, ErrMemberKind, arbiter.ErrDamaged, format.ErrUnreadable
 // or version.ErrLevel.
 func (m *Machine) Err() error { return m.rootErr }
 

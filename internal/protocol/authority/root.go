@@ -11,6 +11,7 @@ import (
 
 	"github.com/coordd/coordd/internal/errs"
 	"github.com/coordd/coordd/internal/protocol/proof"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -119,7 +120,7 @@ func NewParams(lease, minGrace time.Duration, shards leases.Shards) Params {
 		LeaseMs:       cmp.Or(lease, DefaultLease).Milliseconds(),
 		MinGraceMs:    cmp.Or(minGrace, DefaultCeiling).Milliseconds(),
 		MaxClockDrift: leases.MaxClockDrift,
-		Hash:          leases.ShardHash,
+		Hash:          format.ShardHash,
 		Shards: leases.Shards{
 			Count: cmp.Or(shards.Count, leases.DefaultShards),
 			Bytes: cmp.Or(shards.Bytes, leases.DefaultShardBytes),
@@ -305,7 +306,7 @@ func (r Root) Encode() []byte {
 	return b
 }
 
-// DecodeRoot parses and validates the output of Encode. Its error matches leases.ErrUnreadable if a
+// DecodeRoot parses and validates the output of Encode. Its error matches format.ErrUnreadable if a
 // later release wrote the data, and ErrForeign otherwise.
 //
 // It ignores unknown fields, so a later release may add advice that this one drops when it writes.
@@ -333,7 +334,7 @@ func decodeError(data []byte, cause error) error {
 	}
 
 	if head.Format > rootFormat {
-		err := &leases.UnreadableError{Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat}
+		err := &format.UnreadableError{Format: "root register", Version: uint32(head.Format), MaxVersion: rootFormat}
 		return errs.Advise(err, "upgrade coordd, or "+foreignRootHint)
 	}
 
@@ -396,8 +397,8 @@ func (p Params) validate() error {
 		return invalidField("lease_ms", p.LeaseMs, want)
 	case p.MaxClockDrift != leases.MaxClockDrift:
 		return invalidField("max_clock_drift", p.MaxClockDrift, fmt.Sprintf("exactly %v", leases.MaxClockDrift))
-	case p.Hash != leases.ShardHash:
-		return invalidField("hash", p.Hash, leases.ShardHash)
+	case p.Hash != format.ShardHash:
+		return invalidField("hash", p.Hash, format.ShardHash)
 	case p.Shards.Count < 1 || p.Shards.Count > leases.MaxShards:
 		return invalidField("shards", p.Shards.Count, fmt.Sprintf("1 to %d", leases.MaxShards))
 	case p.Shards.Bytes < leases.MinShardBytes || p.Shards.Bytes > leases.MaxShardBytes:

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/proof"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -23,7 +24,7 @@ func TestForeignRootErrorGivesCauseAndRemedy(t *testing.T) {
 		},
 	} {
 		_, err := DecodeRoot([]byte(data))
-		if later := strings.Contains(data, "new"); errors.Is(err, leases.ErrUnreadable) != later ||
+		if later := strings.Contains(data, "new"); errors.Is(err, format.ErrUnreadable) != later ||
 			errors.Is(err, ErrForeign) == later {
 			t.Errorf("%s: got %v", data, err)
 		}

@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/internal/history"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/tokens"
@@ -641,7 +642,7 @@ func TestUnreadableIsLogged(t *testing.T) {
 			t.Fatal(err)
 		}
 		for range 3 {
-			if _, err := do(r, acquireOf(job, alice)); !errors.Is(err, leases.ErrCorrupt) {
+			if _, err := do(r, acquireOf(job, alice)); !errors.Is(err, format.ErrCorrupt) {
 				t.Errorf("got %v", err)
 			}
 		}

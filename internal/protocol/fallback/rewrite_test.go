@@ -9,6 +9,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/table"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -240,7 +241,7 @@ func TestRewriteStopsOnPermanentFailures(t *testing.T) {
 		r.Swapped(w.now, unknownOutcome())
 		end(w)
 		version := w.reg.Version
-		if _, err := w.rewrite(r); !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, leases.ErrCorrupt) &&
+		if _, err := w.rewrite(r); !errors.Is(err, leases.ErrUnavailable) || !errors.Is(err, format.ErrCorrupt) &&
 			!errors.Is(err, arbiter.ErrRolledBack) {
 			t.Errorf("%s: got %v", name, err)
 		}

@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/table"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -414,8 +415,8 @@ func TestUnreadableRegisterIsNotOverwritten(t *testing.T) {
 		w.reg = arbiter.Register{Version: 2, Data: []byte(data)}
 		for range 3 {
 			r := m.do(renew(alice, token))
-			if !errors.Is(r.err, leases.ErrUnavailable) || !errors.Is(r.err, leases.ErrCorrupt) &&
-				!errors.Is(r.err, leases.ErrUnreadable) {
+			if !errors.Is(r.err, leases.ErrUnavailable) || !errors.Is(r.err, format.ErrCorrupt) &&
+				!errors.Is(r.err, format.ErrUnreadable) {
 				t.Fatalf("got %v", r.err)
 			}
 		}

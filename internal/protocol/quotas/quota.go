@@ -15,10 +15,10 @@ import (
 // Quota is the part of the shared resources that one policy rule may use. It is safe for concurrent
 // use, and its fields must not change. A nil *Quota has no limits.
 type Quota struct {
-	Rule    string           // the rule's names as text, which identifies it in messages
-	ID      string           // its subjects and names, which tell it from another rule for the same names
-	Names   []leases.Pattern // disjoint
-	Percent int              // of each resource, from 1 to 100
+	Rule    string    // the rule's names as text, which identifies it in messages
+	ID      string    // its subjects and names, which tell it from another rule for the same names
+	Names   []Pattern // disjoint
+	Percent int       // of each resource, from 1 to 100
 	MaxTTL  time.Duration
 
 	// Semaphores for the rule's calls in progress on this member. Further calls wait. The
@@ -96,15 +96,15 @@ func (q *Quota) Partial() bool { return q != nil && q.Percent < 100 }
 // Match reports whether name counts against q. A domain does if any name in it would.
 func (q *Quota) Match(name string) bool {
 	if leases.IsDomain(name) {
-		all := leases.Pattern(name + "/*")
-		return slices.ContainsFunc(q.Names, func(p leases.Pattern) bool { return p.Covers(all) || all.Covers(p) })
+		all := Pattern(name + "/*")
+		return slices.ContainsFunc(q.Names, func(p Pattern) bool { return p.Covers(all) || all.Covers(p) })
 	}
-	return slices.ContainsFunc(q.Names, func(p leases.Pattern) bool { return p.Match(name) })
+	return slices.ContainsFunc(q.Names, func(p Pattern) bool { return p.Match(name) })
 }
 
 // Covers reports whether every name that o selects counts against q. q must not be nil.
-func (q *Quota) Covers(o leases.Pattern) bool {
-	return slices.ContainsFunc(q.Names, func(p leases.Pattern) bool { return p.Covers(o) })
+func (q *Quota) Covers(o Pattern) bool {
+	return slices.ContainsFunc(q.Names, func(p Pattern) bool { return p.Covers(o) })
 }
 
 // Use relates an amount to q's part of total, the limit for all clients. q must not be nil.

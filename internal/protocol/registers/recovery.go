@@ -14,6 +14,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/version"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -40,7 +41,7 @@ func (r *Recovery) newest() (last authority.Root, _ error) {
 	for _, reg := range r.Copies {
 		root, err := authority.DecodeRoot(reg.Data)
 		switch want := cmp.Or(r.Known.Cluster, last.Cluster, root.Cluster); {
-		case errors.Is(err, leases.ErrUnreadable):
+		case errors.Is(err, format.ErrUnreadable):
 			return last, err
 		case err != nil || !root.Claimed():
 		case root.Cluster != want:

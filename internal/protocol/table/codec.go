@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/binenc"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -33,7 +34,7 @@ func AppendHeader(b []byte, magic byte, version uint32, since string) []byte {
 }
 
 // ReadHeader decodes a header and returns the remaining input. It accepts any version; see
-// leases.CheckVersion. Errors match leases.ErrCorrupt.
+// format.CheckVersion. Errors match format.ErrCorrupt.
 func ReadHeader(b []byte, magic byte) (version uint32, since string, rest []byte, err error) {
 	d := newDecoder(b)
 	if got := d.Byte("magic byte"); d.Err() == nil && got != magic {
@@ -147,7 +148,7 @@ func appendBody(b []byte, op *Op) []byte {
 }
 
 // DecodeOp decodes one op and returns the remaining input. op.Attributes aliases b; op.Leases does
-// not. An unknown kind yields a *leases.UnreadableError. Other errors match leases.ErrCorrupt.
+// not. An unknown kind yields a *format.UnreadableError. Other errors match format.ErrCorrupt.
 func DecodeOp(b []byte) (op Op, rest []byte, err error) {
 	if rest, err = new(OpDecoder).Decode(b, &op); err != nil {
 		return Op{}, nil, err
@@ -164,7 +165,7 @@ func (o *OpDecoder) Decode(b []byte, op *Op) (rest []byte, err error) {
 	d := newDecoder(b)
 	*op = Op{Kind: Kind(d.Byte("kind"))}
 	if d.Err() == nil && !op.Kind.known() {
-		return nil, &leases.UnreadableError{Format: fmt.Sprintf("op of %v", op.Kind)}
+		return nil, &format.UnreadableError{Format: fmt.Sprintf("op of %v", op.Kind)}
 	}
 
 	body := decoder{Reader: d.Record("body", op.Kind.maxBody()), owner: o.owner}
@@ -290,7 +291,7 @@ type decoder struct {
 	owner leases.Owner // the last owner's strings
 }
 
-func newDecoder(b []byte) decoder { return decoder{Reader: binenc.NewReader(b, leases.ErrCorrupt)} }
+func newDecoder(b []byte) decoder { return decoder{Reader: binenc.NewReader(b, format.ErrCorrupt)} }
 
 // label reads a string of an owner into *last. It allocates only if the value differs.
 func (d *decoder) label(field string, last *string) string {

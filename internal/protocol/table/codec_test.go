@@ -15,6 +15,7 @@ import (
 
 	"github.com/coordd/coordd/internal/binenc"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -312,7 +313,7 @@ func TestDecodeOpRejectsCorruptInput(t *testing.T) {
 		},
 	} {
 		op, rest, err := DecodeOp(c.in)
-		if !errors.Is(err, leases.ErrCorrupt) || errors.Is(err, leases.ErrUnreadable) ||
+		if !errors.Is(err, format.ErrCorrupt) || errors.Is(err, format.ErrUnreadable) ||
 			!strings.HasSuffix(err.Error(), c.want) {
 			t.Errorf("%s: got %v, want ErrCorrupt, …%s", c.name, err, c.want)
 		}
@@ -325,8 +326,8 @@ func TestDecodeOpRejectsCorruptInput(t *testing.T) {
 func TestDecodeOpReportsUnknownKind(t *testing.T) {
 	for _, in := range [][]byte{{0}, {byte(KindReserve) + 1}, {255, 1, 2, 3}} {
 		_, _, err := DecodeOp(in)
-		var unreadable *leases.UnreadableError
-		if !errors.As(err, &unreadable) || !errors.Is(err, leases.ErrUnreadable) || errors.Is(err, leases.ErrCorrupt) {
+		var unreadable *format.UnreadableError
+		if !errors.As(err, &unreadable) || !errors.Is(err, format.ErrUnreadable) || errors.Is(err, format.ErrCorrupt) {
 			t.Errorf("%x: got %v, want an *UnreadableError", in, err)
 		}
 		if want := fmt.Sprintf("op of kind %d: not supported by this release; upgrade coordd",
@@ -340,7 +341,7 @@ func TestDecodeOpRejectsTruncation(t *testing.T) {
 	for _, op := range allOps() {
 		b := AppendOp(nil, op)
 		for n := range len(b) {
-			if _, _, err := DecodeOp(b[:n]); !errors.Is(err, leases.ErrCorrupt) {
+			if _, _, err := DecodeOp(b[:n]); !errors.Is(err, format.ErrCorrupt) {
 				t.Fatalf("%v, %d of %d bytes: got %v, want ErrCorrupt", op.Kind, n, len(b), err)
 			}
 		}
@@ -352,7 +353,7 @@ func TestHeaderRoundTripAndErrors(t *testing.T) {
 		version uint32
 		since   string
 	}{
-		{1, leases.FirstRelease},
+		{1, format.FirstRelease},
 		{127, "1.0.0-rc.1+build"},
 		{128, "1"},
 		{math.MaxUint32, strings.Repeat("9", maxSince)},
@@ -366,7 +367,7 @@ func TestHeaderRoundTripAndErrors(t *testing.T) {
 			t.Errorf("got %d, %q, %q, %v, want %d, %q", version, since, rest, err, c.version, c.since)
 		}
 		for n := range len(b) {
-			if _, _, _, err := ReadHeader(b[:n], 'T'); !errors.Is(err, leases.ErrCorrupt) {
+			if _, _, _, err := ReadHeader(b[:n], 'T'); !errors.Is(err, format.ErrCorrupt) {
 				t.Errorf("%d of %d bytes: got %v, want ErrCorrupt", n, len(b), err)
 			}
 		}
@@ -383,7 +384,7 @@ func TestHeaderRoundTripAndErrors(t *testing.T) {
 			"the limit of 32",
 	} {
 		_, _, _, err := ReadHeader([]byte(in), 'T')
-		if !errors.Is(err, leases.ErrCorrupt) || err.Error() != want {
+		if !errors.Is(err, format.ErrCorrupt) || err.Error() != want {
 			t.Errorf("%q: got %v, want %s", in, err, want)
 		}
 	}
@@ -468,7 +469,7 @@ func FuzzDecodeOp(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		op, rest, err := DecodeOp(b)
 		if err != nil {
-			if errors.Is(err, leases.ErrCorrupt) == errors.Is(err, leases.ErrUnreadable) {
+			if errors.Is(err, format.ErrCorrupt) == errors.Is(err, format.ErrUnreadable) {
 				t.Fatalf("got %v, want one of ErrCorrupt and ErrUnreadable", err)
 			}
 			return

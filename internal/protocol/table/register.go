@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -173,7 +174,7 @@ type leaseJSON struct {
 }
 
 // DecodeShard is the inverse of EncodeShard. Empty input yields the zero Shard. A newer format
-// yields a *leases.UnreadableError. Other errors match leases.ErrCorrupt.
+// yields a *format.UnreadableError. Other errors match format.ErrCorrupt.
 func DecodeShard(b []byte) (Shard, error) {
 	if len(b) == 0 {
 		return Shard{}, nil
@@ -188,11 +189,11 @@ func DecodeShard(b []byte) (Shard, error) {
 		Format uint32 `json:"format"`
 	}
 	if json.Unmarshal(b, &head) == nil && head.Format > shardVersion {
-		return Shard{}, &leases.UnreadableError{
+		return Shard{}, &format.UnreadableError{
 			Format: "shard register", Version: head.Format, MaxVersion: shardVersion,
 		}
 	}
-	return Shard{}, fmt.Errorf("shard register: %w: %w", leases.ErrCorrupt, err)
+	return Shard{}, fmt.Errorf("shard register: %w: %w", format.ErrCorrupt, err)
 }
 
 func decodeShard(b []byte) (Shard, error) {

@@ -13,6 +13,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -141,7 +142,7 @@ func TestDecodeShardRejectsCorruptInput(t *testing.T) {
 		"no milliseconds":    {change("12:00:00.000Z", "12:00:00Z"), "cannot parse"},
 	} {
 		s, err := DecodeShard([]byte(c.in))
-		if !errors.Is(err, leases.ErrCorrupt) || errors.Is(err, leases.ErrUnreadable) ||
+		if !errors.Is(err, format.ErrCorrupt) || errors.Is(err, format.ErrUnreadable) ||
 			!strings.HasPrefix(err.Error(), "shard register: corrupt: ") || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: got %v, want ErrCorrupt, … %s …", name, err, c.want)
 		}
@@ -156,7 +157,7 @@ func TestDecodeShardReportsNewerFormat(t *testing.T) {
 	for _, in := range []string{`{"format":2}`, `{"leases":{"job":[]},"format":2,"sealed":true}`} {
 		_, err := DecodeShard([]byte(in))
 		want := "shard register of version 2: this release reads up to 1; upgrade coordd"
-		if !errors.Is(err, leases.ErrUnreadable) || errors.Is(err, leases.ErrCorrupt) || err.Error() != want {
+		if !errors.Is(err, format.ErrUnreadable) || errors.Is(err, format.ErrCorrupt) || err.Error() != want {
 			t.Errorf("%s: got %v, want %s", in, err, want)
 		}
 	}
@@ -253,7 +254,7 @@ func FuzzDecodeShard(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		s, err := DecodeShard(b)
 		if err != nil {
-			if errors.Is(err, leases.ErrCorrupt) == errors.Is(err, leases.ErrUnreadable) {
+			if errors.Is(err, format.ErrCorrupt) == errors.Is(err, format.ErrUnreadable) {
 				t.Fatalf("got %v, want one of ErrCorrupt and ErrUnreadable", err)
 			}
 			return

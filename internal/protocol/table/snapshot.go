@@ -16,6 +16,7 @@ import (
 
 	"github.com/coordd/coordd/internal/binenc"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -59,7 +60,7 @@ func (t *Table) Snapshot() *Snapshot {
 func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 	out := &sumWriter{w: w, sum: crc32.New(castagnoli)}
 	buf := bufio.NewWriterSize(out, 64<<10)
-	b := AppendHeader(nil, tableMagic, SnapshotVersion, leases.FirstRelease)
+	b := AppendHeader(nil, tableMagic, SnapshotVersion, format.FirstRelease)
 	b = append(b, s.cluster[:]...)
 	b = binary.AppendUvarint(b, uint64(s.initialVoters))
 	b = binary.AppendUvarint(b, uint64(s.epoch))
@@ -167,12 +168,12 @@ func (d *decoder) endRecord() leases.EndRecord {
 	return e
 }
 
-// Read decodes a snapshot, which must be all of r. It returns a *leases.UnreadableError for a newer
-// format, leases.ErrCorrupt for invalid or truncated data, or an error from r.
+// Read decodes a snapshot, which must be all of r. It returns a *format.UnreadableError for a newer
+// format, format.ErrCorrupt for invalid or truncated data, or an error from r.
 func Read(set rules.Set, r io.Reader) (*Table, error) {
 	t := New(set)
 	switch err := t.read(r); {
-	case errors.Is(err, leases.ErrUnreadable):
+	case errors.Is(err, format.ErrUnreadable):
 		return nil, err // already mentions the lease table
 	case err != nil:
 		return nil, fmt.Errorf("lease table: %w", err)
@@ -234,11 +235,11 @@ func (in *tableReader) header(t *Table) {
 	in.take(maxHeader, func(d *decoder) {
 		version, since, rest, err := ReadHeader(d.Rest(), tableMagic)
 		if err == nil {
-			err = leases.CheckVersion("lease table", version, SnapshotVersion, since)
+			err = format.CheckVersion("lease table", version, SnapshotVersion, since)
 		}
-		if err == nil && since != leases.FirstRelease {
+		if err == nil && since != format.FirstRelease {
 			err = fmt.Errorf("%w: version %d was introduced in release %s, not %s",
-				leases.ErrCorrupt, version, leases.FirstRelease, since)
+				format.ErrCorrupt, version, format.FirstRelease, since)
 		}
 		*d, in.err = newDecoder(rest), err
 	})
@@ -375,7 +376,7 @@ func (in *tableReader) end() {
 		return
 	}
 	if _, err := in.r.Peek(1); err == nil {
-		in.err = fmt.Errorf("%w: trailing bytes after the checksum", leases.ErrCorrupt)
+		in.err = fmt.Errorf("%w: trailing bytes after the checksum", format.ErrCorrupt)
 	} else if err != io.EOF {
 		in.err = err
 	}

@@ -19,6 +19,7 @@ import (
 
 	"github.com/coordd/coordd/internal/binenc"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -148,19 +149,19 @@ func TestSnapshotIsIsolatedFromApply(t *testing.T) {
 func TestReadRejectsTruncationAndBitFlips(t *testing.T) {
 	b := encoded(t, sampleTable())
 	for n := range len(b) {
-		if _, err := Read(rules.Set{}, bytes.NewReader(b[:n])); !errors.Is(err, leases.ErrCorrupt) {
+		if _, err := Read(rules.Set{}, bytes.NewReader(b[:n])); !errors.Is(err, format.ErrCorrupt) {
 			t.Fatalf("%d of %d bytes: got %v, want ErrCorrupt", n, len(b), err)
 		}
 	}
 	for n := range len(b) {
 		damaged := bytes.Clone(b)
 		damaged[n] ^= 1 << (n % 8)
-		if _, err := Read(rules.Set{}, bytes.NewReader(damaged)); !errors.Is(err, leases.ErrCorrupt) &&
-			!errors.Is(err, leases.ErrUnreadable) {
+		if _, err := Read(rules.Set{}, bytes.NewReader(damaged)); !errors.Is(err, format.ErrCorrupt) &&
+			!errors.Is(err, format.ErrUnreadable) {
 			t.Fatalf("a bit of byte %d flipped: got %v, want ErrCorrupt or ErrUnreadable", n, err)
 		}
 	}
-	if _, err := Read(rules.Set{}, bytes.NewReader(append(b, 0))); !errors.Is(err, leases.ErrCorrupt) {
+	if _, err := Read(rules.Set{}, bytes.NewReader(append(b, 0))); !errors.Is(err, format.ErrCorrupt) {
 		t.Errorf("with a trailing byte: got %v, want ErrCorrupt", err)
 	}
 }
@@ -174,7 +175,7 @@ func TestReadReportsNewerFormat(t *testing.T) {
 	b := append(AppendHeader(nil, tableMagic, 2, "0.4.0"), "something else"...)
 	_, err := Read(rules.Set{}, bytes.NewReader(b))
 	want := "lease table of version 2: this release reads up to 1; upgrade to 0.4.0 or later"
-	if !errors.Is(err, leases.ErrUnreadable) || err.Error() != want {
+	if !errors.Is(err, format.ErrUnreadable) || err.Error() != want {
 		t.Errorf("got %v, want %s", err, want)
 	}
 }
@@ -188,7 +189,7 @@ func rawSnapshot(epoch, counter, revision uint64, list []*leases.Lease, ended []
 func rawStagedSnapshot(
 	epoch, counter, revision uint64, list []*leases.Lease, ended []leases.EndRecord, to uint64, staged ...*leases.Lease,
 ) []byte {
-	b := AppendHeader(nil, tableMagic, SnapshotVersion, leases.FirstRelease)
+	b := AppendHeader(nil, tableMagic, SnapshotVersion, format.FirstRelease)
 	b = append(b, cluster[:]...)
 	for _, n := range []uint64{3, epoch, counter, revision, 0, 0, uint64(len(list))} {
 		b = binary.AppendUvarint(b, n)
@@ -231,7 +232,7 @@ func TestReadRejectsInvalidTables(t *testing.T) {
 		bytes.NewReader(rawStagedSnapshot(1, 9, 9, nil, nil, 3, lease("a", nil), lease("b", nil)))); err != nil {
 		t.Fatalf("valid input with leases staged: got %v", err)
 	}
-	header := AppendHeader(nil, tableMagic, SnapshotVersion, leases.FirstRelease)
+	header := AppendHeader(nil, tableMagic, SnapshotVersion, format.FirstRelease)
 	zeroID := make([]byte, 16)
 	for _, c := range []struct {
 		name string
@@ -239,7 +240,7 @@ func TestReadRejectsInvalidTables(t *testing.T) {
 		want string
 	}{
 		{
-			"another magic", withChecksum(AppendHeader(nil, 'L', 1, leases.FirstRelease)),
+			"another magic", withChecksum(AppendHeader(nil, 'L', 1, format.FirstRelease)),
 			"header: corrupt: magic byte is 0x4c, expected 0x54",
 		},
 		{
@@ -421,7 +422,7 @@ func TestReadRejectsInvalidTables(t *testing.T) {
 		},
 	} {
 		_, err := Read(rules.Set{}, bytes.NewReader(c.in))
-		if !errors.Is(err, leases.ErrCorrupt) || !strings.HasPrefix(err.Error(), "lease table: ") ||
+		if !errors.Is(err, format.ErrCorrupt) || !strings.HasPrefix(err.Error(), "lease table: ") ||
 			!strings.HasSuffix(err.Error(), c.want) {
 			t.Errorf("%s: got %v, want ErrCorrupt, …%s", c.name, err, c.want)
 		}
@@ -467,7 +468,7 @@ func TestReadReturnsReaderErrors(t *testing.T) {
 	b, failure := encoded(t, sampleTable()), errors.New("the disk is on fire")
 	for n := range len(b) + 1 {
 		_, err := Read(rules.Set{}, io.MultiReader(bytes.NewReader(b[:n]), iotest.ErrReader(failure)))
-		if !errors.Is(err, failure) || errors.Is(err, leases.ErrCorrupt) {
+		if !errors.Is(err, failure) || errors.Is(err, format.ErrCorrupt) {
 			t.Fatalf("after %d of %d bytes: got %v, want %v", n, len(b), err, failure)
 		}
 	}
@@ -576,7 +577,7 @@ func FuzzReadTable(f *testing.F) {
 		b = withChecksum(bytes.Clone(b))
 		table, err := Read(rules.Set{}, bytes.NewReader(b))
 		if err != nil {
-			if errors.Is(err, leases.ErrCorrupt) == errors.Is(err, leases.ErrUnreadable) {
+			if errors.Is(err, format.ErrCorrupt) == errors.Is(err, format.ErrUnreadable) {
 				t.Fatalf("got %v, want one of ErrCorrupt and ErrUnreadable", err)
 			}
 			return

@@ -93,3 +93,6 @@ func Scale(d, authorityLease, electionTimeout time.Duration) time.Duration {
 
 	return wait * time.Duration(d.Milliseconds()) / time.Duration(defaultElectionWait.Milliseconds())
 }
+
+// MinCommandTTL is the shortest TTL that coordd run accepts.
+const MinCommandTTL = 3 * time.Second

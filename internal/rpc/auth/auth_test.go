@@ -18,6 +18,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
 
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/admission"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/memnet"
@@ -132,21 +133,21 @@ func TestRules(t *testing.T) {
 		subject string
 		verb    Verb
 		prefix  string
-		want    []leases.Pattern
+		want    []quotas.Pattern
 	}{
-		{"cert:job", Read, "", []leases.Pattern{"a/*", "b/*"}},
-		{"cert:job", Acquire, "a", []leases.Pattern{"a/x/*"}},
-		{"cert:job", Acquire, "b/1", []leases.Pattern{"b/1*"}},
-		{"cert:job", Publish, "", []leases.Pattern{"t/*"}},
+		{"cert:job", Read, "", []quotas.Pattern{"a/*", "b/*"}},
+		{"cert:job", Acquire, "a", []quotas.Pattern{"a/x/*"}},
+		{"cert:job", Acquire, "b/1", []quotas.Pattern{"b/1*"}},
+		{"cert:job", Publish, "", []quotas.Pattern{"t/*"}},
 		{"cert:job", Admin, "", nil},
-		{"cert:team-1", Read, "", []leases.Pattern{"a/x/*", "b/*"}},
-		{"cert:exact", Read, "", []leases.Pattern{"@d/1", "m*", "n", "n!", "n-2"}},
-		{"cert:exact", Read, "n-2", []leases.Pattern{"n-2"}},
+		{"cert:team-1", Read, "", []quotas.Pattern{"a/x/*", "b/*"}},
+		{"cert:exact", Read, "", []quotas.Pattern{"@d/1", "m*", "n", "n!", "n-2"}},
+		{"cert:exact", Read, "n-2", []quotas.Pattern{"n-2"}},
 		{"cert:exact", Read, "n-20", nil},
-		{"cert:exact", Acquire, "@d/", []leases.Pattern{"@d/1"}},
+		{"cert:exact", Acquire, "@d/", []quotas.Pattern{"@d/1"}},
 		{"cert:job2", Read, "", nil},
 		{"other:job", Read, "", nil},
-		{"member:n1", Admin, "", []leases.Pattern{"*"}},
+		{"member:n1", Admin, "", []quotas.Pattern{"*"}},
 	} {
 		if got := p.Assume(c.subject).Within(c.verb, c.prefix); !slices.Equal(got, c.want) {
 			t.Errorf("%s, %s, %q: got %q, want %q", c.subject, c.verb, c.prefix, got, c.want)

@@ -98,19 +98,19 @@ func (c *Caller) Known() bool { return c == nil || len(c.grants.names) > 0 }
 
 // May reports whether c may use verb on a name. The empty name stands for all names.
 func (c *Caller) May(verb Verb, name string) bool {
-	return c == nil || slices.ContainsFunc(c.grants.names[verb], func(p leases.Pattern) bool { return p.Match(name) })
+	return c == nil || slices.ContainsFunc(c.grants.names[verb], func(p quotas.Pattern) bool { return p.Match(name) })
 }
 
 // Within returns the parts of prefix on which c may use verb, as sorted and disjoint patterns.
-func (c *Caller) Within(verb Verb, prefix string) (parts []leases.Pattern) {
-	whole := leases.Pattern(prefix + "*")
+func (c *Caller) Within(verb Verb, prefix string) (parts []quotas.Pattern) {
+	whole := quotas.Pattern(prefix + "*")
 	if c == nil {
-		return []leases.Pattern{whole}
+		return []quotas.Pattern{whole}
 	}
 
 	for _, p := range c.grants.names[verb] {
 		if p.Covers(whole) {
-			return []leases.Pattern{whole}
+			return []quotas.Pattern{whole}
 		}
 		if whole.Covers(p) {
 			parts = append(parts, p)

@@ -73,7 +73,7 @@ type policyFile struct {
 
 type rule struct {
 	Subjects   []string         `yaml:"subjects"`
-	Names      []leases.Pattern `yaml:"names"`
+	Names      []quotas.Pattern `yaml:"names"`
 	Verbs      []Verb           `yaml:"verbs"`
 	MaxPercent *int             `yaml:"max-percent"`
 	MaxTTL     *time.Duration   `yaml:"max-ttl"`
@@ -98,7 +98,7 @@ type grants struct {
 }
 
 // verbNames lists the patterns of each verb, as returned by disjoint.
-type verbNames map[Verb][]leases.Pattern
+type verbNames map[Verb][]quotas.Pattern
 
 var (
 	defaultGrants = grants{names: verbNames{Read: {"*"}, Acquire: {"*"}, Publish: {"*"}}}
@@ -278,7 +278,7 @@ var yamlTypes = strings.NewReplacer(
 	"not found in type auth.issuerConfig", "is unknown: want name, url, audience or ca",
 	"prefixes not found in type auth.rule", `prefixes is not supported: use names, and end each prefix with *`,
 	"not found in type auth.rule", "is unknown: want subjects, names, verbs, max-percent or max-ttl",
-	"into []string", "into a list", "into []auth.Verb", "into a list", "into []leases.Pattern", "into a list",
+	"into []string", "into a list", "into []auth.Verb", "into a list", "into []quotas.Pattern", "into a list",
 	"into time.Duration", "into a duration: write max-ttl with a unit, such as 60s",
 	"auth.", "",
 )
@@ -384,7 +384,7 @@ func (p *Policy) QuotaOf(name string) *quotas.Quota {
 	return nil
 }
 
-func validatePattern(p leases.Pattern) error {
+func validatePattern(p quotas.Pattern) error {
 	invalid := func(want string) error { return &leases.InvalidError{Field: "name", Value: string(p), Want: want} }
 	switch name := p.Prefix(); {
 	case strings.Contains(name, "*"):
@@ -401,8 +401,8 @@ func validatePattern(p leases.Pattern) error {
 }
 
 // disjoint returns the patterns that no other one covers, in the order of the names that they match.
-func disjoint(patterns []leases.Pattern) (kept []leases.Pattern) {
-	order := func(a, b leases.Pattern) int { return cmp.Or(cmp.Compare(a.Prefix(), b.Prefix()), len(b)-len(a)) }
+func disjoint(patterns []quotas.Pattern) (kept []quotas.Pattern) {
+	order := func(a, b quotas.Pattern) int { return cmp.Or(cmp.Compare(a.Prefix(), b.Prefix()), len(b)-len(a)) }
 	for _, p := range slices.SortedFunc(slices.Values(patterns), order) {
 		if len(kept) == 0 || !kept[len(kept)-1].Covers(p) {
 			kept = append(kept, p)
@@ -412,7 +412,7 @@ func disjoint(patterns []leases.Pattern) (kept []leases.Pattern) {
 }
 
 func (r rule) matches(subject string) bool {
-	return slices.ContainsFunc(r.Subjects, func(s string) bool { return leases.Pattern(s).Match(subject) })
+	return slices.ContainsFunc(r.Subjects, func(s string) bool { return quotas.Pattern(s).Match(subject) })
 }
 
 // grants merges the rules for a subject. The caller must not modify the result.

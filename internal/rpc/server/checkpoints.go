@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/rpc/wire"
 	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
@@ -132,7 +133,7 @@ func (s *checkpointService) ListCheckpoints(
 	err := l.Validate()
 	if err == nil {
 		err = s.read(ctx, func(ctx context.Context) error {
-			return callOf(ctx).readablePages(r.Prefix, r.AfterLease, func(p leases.Pattern, last bool) (bool, error) {
+			return callOf(ctx).readablePages(r.Prefix, r.AfterLease, func(p quotas.Pattern, last bool) (bool, error) {
 				l.Prefix = p.Prefix()
 				page, err := s.backend.List(ctx, l)
 				page.Entries = slices.DeleteFunc(page.Entries,

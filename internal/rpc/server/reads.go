@@ -66,7 +66,7 @@ func (s *Service) List(ctx context.Context, r *coorddv1.ListRequest) (*coorddv1.
 // so a watch from there misses nothing.
 func (s *Service) listReadable(ctx context.Context, prefix, after string, limit int) (page leases.Page, err error) {
 	listed := false
-	err = callOf(ctx).readablePages(prefix, after, func(part leases.Pattern, last bool) (bool, error) {
+	err = callOf(ctx).readablePages(prefix, after, func(part quotas.Pattern, last bool) (bool, error) {
 		if leases.DomainOf(part.Prefix()) != leases.DomainOf(prefix) { // a list covers one domain, or none
 			return false, nil
 		}

@@ -10,6 +10,7 @@ import (
 	reflectionv1alpha "google.golang.org/grpc/reflection/grpc_reflection_v1alpha"
 
 	verdict "github.com/coordd/coordd/internal/health"
+	"github.com/coordd/coordd/internal/protocol/quotas"
 	adminv1 "github.com/coordd/coordd/internal/rpc/api/coordd/admin/v1"
 	drillv1 "github.com/coordd/coordd/internal/rpc/api/coordd/drill/v1"
 	"github.com/coordd/coordd/internal/rpc/auth"
@@ -186,7 +187,7 @@ func (c call) isOtherClient(cert *coorddv1.ExpiringCertificate) bool {
 // each in order, skipping those before the name after, until list reports that the page is full. list must
 // drop the longer names that start with an exact part.
 func (c call) readablePages(
-	prefix, after string, list func(part leases.Pattern, last bool) (full bool, err error),
+	prefix, after string, list func(part quotas.Pattern, last bool) (full bool, err error),
 ) error {
 	parts := c.Within(auth.Read, prefix)
 	for i, part := range parts {

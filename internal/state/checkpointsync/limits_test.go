@@ -175,7 +175,7 @@ func TestLoweredTotalStopsOnlyTheRuleAboveItsQuota(t *testing.T) {
 	s := newMesh(1, checkpoints.Limits{Value: 1000, Lease: 50_000, Total: 150_000, Siblings: 4})[0]
 	save := func(rule string, i int) error {
 		p := newHandle(checkpoints.Key{Lease: rule, Name: fmt.Sprint(i)}, 5, 1).next(strings.Repeat("x", 1000))
-		quota := &quotas.Quota{Rule: rule, Names: []leases.Pattern{leases.Pattern(rule)}, Percent: 25}
+		quota := &quotas.Quota{Rule: rule, Names: []quotas.Pattern{quotas.Pattern(rule)}, Percent: 25}
 		_, err := s.Put(p, quota, "node", site(0), 1)
 		return err
 	}

@@ -421,7 +421,7 @@ func TestFullShardKeepsScheduledJobs(t *testing.T) {
 
 func TestRuleCannotFillTheListOrEvictOthers(t *testing.T) {
 	f, ctx := newFixture(t), t.Context()
-	quota := &quotas.Quota{Names: []leases.Pattern{"tenant/*"}, Percent: 25}
+	quota := &quotas.Quota{Names: []quotas.Pattern{"tenant/*"}, Percent: 25}
 	f.cfg.Quota = func(_ context.Context, lease string) *quotas.Quota {
 		return map[bool]*quotas.Quota{true: quota}[quota.Match(lease)]
 	}

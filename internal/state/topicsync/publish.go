@@ -217,7 +217,7 @@ func (r *Replica) SetTotal(bytes uint64) { r.cfg.Total = bytes }
 func (r *Replica) TotalUse() quotas.Use {
 	return quotas.Use{
 		Resource: "bytes in all topics", Used: int(r.bytes), Limit: int(r.cfg.Total),
-		Flag: leases.MemoryFlag("--topic-total-bytes", r.cfg.Total, topics.DefaultTotal),
+		Flag: quotas.MemoryFlag("--topic-total-bytes", r.cfg.Total, topics.DefaultTotal),
 	}
 }
 

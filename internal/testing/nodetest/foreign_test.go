@@ -11,6 +11,7 @@ import (
 	"github.com/coordd/coordd/arbiter/replicated"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -35,7 +36,7 @@ func TestForeignRootIsReportedAndPreserved(t *testing.T) {
 		"other JSON": {`{"lock":"nightly","owner":"cron"}`, `cannot parse "{\"lock\"`, authority.ErrForeign},
 		"later release": {
 			`{"format":7,"cluster":"?"}`, "root register of version 7: this release reads up to 1",
-			leases.ErrUnreadable,
+			format.ErrUnreadable,
 		},
 		"no cluster": {`{"format":1}`, "invalid cluster or group", authority.ErrForeign},
 	} {
@@ -76,7 +77,7 @@ func TestAdoptionRejectsAnotherClustersRoot(t *testing.T) {
 			CeilingMs: 30_000,
 			ProofKey:  [32]byte{1},
 			Params: authority.Params{
-				LeaseMs: 10_000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
+				LeaseMs: 10_000, MaxClockDrift: leases.MaxClockDrift, Hash: format.ShardHash,
 				Shards: leases.Shards{Count: 8, Bytes: 4096}, MinGraceMs: 30_000,
 			},
 		}

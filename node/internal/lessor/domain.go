@@ -44,7 +44,7 @@ type Domain struct {
 type domainReplicator struct {
 	ownedTable
 	delegation Delegation
-	names      leases.Pattern // matches every name in the domain
+	names      quotas.Pattern // matches every name in the domain
 	epoch      uint32         // of the table; constant
 	lowTokens  chan struct{}  // see Domain.LowTokens; capacity 1
 
@@ -70,7 +70,7 @@ func NewDomain(cfg Config, ref leases.Ref, delegation Delegation, inherited []*l
 	r := &domainReplicator{
 		ownedTable: ownedTable{lessor: le, fsm: fsm.NewLocal(t, retained)},
 		delegation: delegation,
-		names:      leases.Pattern(ref.Name + "/*"),
+		names:      quotas.Pattern(ref.Name + "/*"),
 		epoch:      t.Epoch(),
 		lowTokens:  make(chan struct{}, 1),
 	}

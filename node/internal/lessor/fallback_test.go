@@ -14,6 +14,7 @@ import (
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/fallback"
+	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -551,7 +552,7 @@ func TestTransferInFallback(t *testing.T) {
 				successor := goAcquire(t.Context(), s, req)
 				time.Sleep(opDelay)
 				if transferred, err := holder.Transfer(t.Context(), held,
-					leases.WaiterID(s.id, req.Attempt)); transferred != c.transferred || err != nil {
+					proof.WaiterID(s.id, req.Attempt)); transferred != c.transferred || err != nil {
 					t.Errorf("got %v, %v, want transferred %v", transferred, err, c.transferred)
 				}
 				switch {

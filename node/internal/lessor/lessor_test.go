@@ -25,6 +25,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/tier"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/metrics"
@@ -400,7 +401,7 @@ func TestExpiryIsProposedUntilItIsLogged(t *testing.T) {
 
 // tableAt returns a snapshot of an empty table with the given epoch and token counter.
 func tableAt(epoch, counter uint32) io.ReadCloser {
-	b := table.AppendHeader(nil, 'T', table.SnapshotVersion, leases.FirstRelease)
+	b := table.AppendHeader(nil, 'T', table.SnapshotVersion, format.FirstRelease)
 	cluster := leases.NewID()
 	b = append(b, cluster[:]...)
 	// initial voters, epoch, counter, revision, shard count and size, leases, end records, staged leases

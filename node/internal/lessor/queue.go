@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/leases"
@@ -215,7 +216,7 @@ func (le *Lessor) insert(q *waitQueue, pending *pendingAcquire) {
 	if !pending.waited {
 		pending.waited = true
 		pending.queuedAt = le.cfg.Clock.Now()
-		pending.waiterID = leases.WaiterID(pending.session.id, pending.Attempt)
+		pending.waiterID = proof.WaiterID(pending.session.id, pending.Attempt)
 	}
 	le.startWaitTimer(pending)
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/internal/testing/tier"
 	"github.com/coordd/coordd/leases"
@@ -372,7 +373,7 @@ func (c *workload) step() {
 			case 0, 1:
 				go holder.Release(context.Background(), h)
 			case 2, 3:
-				go holder.Transfer(context.Background(), h, leases.WaiterID(m.session.id, m.request.Attempt))
+				go holder.Transfer(context.Background(), h, proof.WaiterID(m.session.id, m.request.Attempt))
 			case 4:
 				go c.lessor.Break(context.Background(), h, c.rand.IntN(2) == 0)
 			}

@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/coordd/coordd/fsm"
+	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/quotas"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/testing/bubble"
@@ -18,7 +19,7 @@ import (
 )
 
 // tenantQuota has room for two small leases in a shard of leases.MinShardBytes, which holds three.
-var tenantQuota = &quotas.Quota{Rule: "tenant", Names: []leases.Pattern{"t/*"}, Percent: 70, MaxTTL: time.Minute}
+var tenantQuota = &quotas.Quota{Rule: "tenant", Names: []quotas.Pattern{"t/*"}, Percent: 70, MaxTTL: time.Minute}
 
 func openTenant(t *testing.T, le *Lessor) *session {
 	s := openSession(t, le)
@@ -76,7 +77,7 @@ func testQuota(t *testing.T, shards leases.Shards, first, second *Lessor, settle
 	larger.Attempt, larger.Wait, larger.Attributes = leases.NewID(), leases.Forever, make([]byte, 90)
 	waits := goAcquire(ctx, a, larger)
 	ref := leases.Ref{Name: larger.Name, Token: won.grant.Token}
-	go a.Transfer(ctx, ref, leases.WaiterID(a.id, larger.Attempt))
+	go a.Transfer(ctx, ref, proof.WaiterID(a.id, larger.Attempt))
 	settle()
 	wantOverQuota(t, "the successor", received(t, waits).err)
 	if got := acquire(b, requests[3]); got.err != nil {
@@ -163,7 +164,7 @@ func TestReclaimsOfEndedLeasesLeaveRoomForOthers(t *testing.T) {
 
 func TestLeasesWithoutShardsAreLimited(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		quota := &quotas.Quota{Rule: "t", Names: []leases.Pattern{"t/*"}, Percent: 50, MaxTTL: time.Minute}
+		quota := &quotas.Quota{Rule: "t", Names: []quotas.Pattern{"t/*"}, Percent: 50, MaxTTL: time.Minute}
 		le, log, _ := startLessorWith(t, func(c *Config, _ *RaftConfig) { c.Limits.Leases = 4 })
 		tenant, other := openSession(t, le), openSession(t, le)
 		tenant.quota = func(string) *quotas.Quota { return quota }
@@ -227,9 +228,9 @@ func TestLeasesInADomainAreLimited(t *testing.T) {
 }
 
 // openInDomain returns a session whose rule has 50% and one pattern.
-func openInDomain(t *testing.T, d *Domain, names leases.Pattern) (*domainSession, *quotas.Quota) {
+func openInDomain(t *testing.T, d *Domain, names quotas.Pattern) (*domainSession, *quotas.Quota) {
 	t.Helper()
-	q := &quotas.Quota{Rule: string(names), Names: []leases.Pattern{names}, Percent: 50, MaxTTL: time.Minute}
+	q := &quotas.Quota{Rule: string(names), Names: []quotas.Pattern{names}, Percent: 50, MaxTTL: time.Minute}
 	s, err := d.Open(leases.NewID(), leases.Info{}, func(leases.Event) {}, func(string) *quotas.Quota { return q })
 	if err != nil {
 		t.Fatal(err)
@@ -260,7 +261,7 @@ func TestQuotaInASharedDomain(t *testing.T) {
 		if acquireNow(other, "@d/other", time.Minute).Token == 0 {
 			t.Error("another client was refused")
 		}
-		elsewhere := &quotas.Quota{Names: []leases.Pattern{"@e/t/*"}, Percent: 50}
+		elsewhere := &quotas.Quota{Names: []quotas.Pattern{"@e/t/*"}, Percent: 50}
 		use := d.QuotaUse([]*quotas.Quota{quota, elsewhere})
 		if len(use) != 2 || use[0].Ratio() != 0.75 || use[1].Ratio() != 1 {
 			t.Errorf("got the use %+v, want 3 of 4 in all, and the rule's part full", use)
@@ -273,7 +274,7 @@ func TestQuotaInASharedDomain(t *testing.T) {
 }
 
 func TestRuleForAWholeDomainMayFillIt(t *testing.T) {
-	for _, names := range []leases.Pattern{"@d/*", "@d*", "*"} {
+	for _, names := range []quotas.Pattern{"@d/*", "@d*", "*"} {
 		bubble.Test(t, func(t *testing.T) {
 			d, _ := startDomain(t)
 			d.cfg.Limits.Leases = 4
@@ -314,7 +315,7 @@ func TestInheritedLeasesMayExceedAQuota(t *testing.T) {
 		}
 		c.Name, c.Attempt = held[0].Name, leases.NewID()
 		successor := goAcquire(t.Context(), tenant.session, c)
-		_, err := d.transfer(t.Context(), s.id, held[0], leases.WaiterID(tenant.id, c.Attempt))
+		_, err := d.transfer(t.Context(), s.id, held[0], proof.WaiterID(tenant.id, c.Attempt))
 		if err := errors.Join(err, received(t, successor).err); err != nil {
 			t.Errorf("a transfer: %v", err)
 		}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
@@ -72,7 +73,7 @@ func (q *queueFixture) addWaiter(c leases.AcquireRequest) {
 }
 
 func (q *queueFixture) waiterID(i int) leases.ID {
-	return leases.WaiterID(q.waiter[i].id, q.requests[i].Attempt)
+	return proof.WaiterID(q.waiter[i].id, q.requests[i].Attempt)
 }
 
 // transfer starts a transfer to waiter i and returns its result channel and log entry.
@@ -593,7 +594,7 @@ func TestTransferReleasesIfTokensAreExhausted(t *testing.T) {
 		g := mustGrant(t, log, holder, newRequest(0))
 		log.next().fail(raft.ErrEnqueueTimeout) // the bump
 		waits := goAcquire(t.Context(), successor, c)
-		got := goTransfer(holder, g.Token, leases.WaiterID(successor.id, c.Attempt))
+		got := goTransfer(holder, g.Token, proof.WaiterID(successor.id, c.Attempt))
 		log.next().commit()
 		log.next().commit()
 		if g := received(t, got); g.transferred || g.err != nil {

@@ -18,8 +18,8 @@
 // Each blob has its own token, stored in its metadata with the percent-encoded lease name and a
 // write ID. Every write is conditional on the blob's ETag. A claim updates only the metadata, which
 // changes the ETag and so fails a former holder's upload. Blobs that the new holder has not
-// claimed, read or written are not protected. The [reference] lists the requests, costs
-// and limitations.
+// claimed, read or written are not protected. The [reference] lists the requests, costs and
+// limitations.
 //
 // # Blobs
 //

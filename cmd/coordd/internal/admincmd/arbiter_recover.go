@@ -21,6 +21,7 @@ import (
 	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/registers"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -175,7 +176,7 @@ func (o *recoverOptions) plan(
 	case errors.Is(err, registers.ErrNoRecord):
 		return v, cli.Usagef("%w: pass a member's %s, or else --last-epoch, --members and --cluster-id",
 			err, registers.SnapshotFile)
-	case errors.Is(err, authority.ErrForeign), errors.Is(err, leases.ErrUnreadable):
+	case errors.Is(err, authority.ErrForeign), errors.Is(err, format.ErrUnreadable):
 		return v, cli.Exit(cli.ExitBadData, err)
 	}
 	return recoveryView{

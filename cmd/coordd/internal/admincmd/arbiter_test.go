@@ -18,6 +18,7 @@ import (
 	"github.com/coordd/coordd/internal/protocol/authority"
 	leasetable "github.com/coordd/coordd/internal/protocol/table"
 	"github.com/coordd/coordd/internal/testing/bubble"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )
@@ -53,7 +54,7 @@ func (r *testArbiter) root(change func(*authority.Root)) {
 		Cluster: r.cluster, Epoch: 8, RaftEpoch: 7, Mode: authority.Fallback, Group: leases.ID{0: 3, 15: 4},
 		ProofKey: [32]byte{1},
 		Params: authority.Params{
-			LeaseMs: 10000, MaxClockDrift: leases.MaxClockDrift, Hash: leases.ShardHash,
+			LeaseMs: 10000, MaxClockDrift: leases.MaxClockDrift, Hash: format.ShardHash,
 			Shards: leases.Shards{Count: 4, Bytes: 1024}, MinGraceMs: 30000,
 		},
 		Owner: authority.Owner{Node: "n1"}, Candidates: []string{"n1", "n2"}, CeilingMs: 60000,

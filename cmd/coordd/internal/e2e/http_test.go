@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
+	"github.com/coordd/coordd/internal/protocol/proof"
 	"github.com/coordd/coordd/internal/testing/gatewaytest"
 	"github.com/coordd/coordd/internal/testing/ports"
 	"github.com/coordd/coordd/internal/testing/syncbuf"
@@ -310,7 +311,7 @@ func testHTTPAnyMember(t *testing.T, urls []string) {
 		post(t, url+"/v1/renew", holderFields(g)).renewed()
 	}
 	attempt := leases.NewID()
-	waiter := leases.WaiterID(attempt, attempt).String()
+	waiter := proof.WaiterID(attempt, attempt).String()
 	waiting := make(chan response, 1)
 	go func() {
 		waiting <- post(t, other+"/v1/acquire",

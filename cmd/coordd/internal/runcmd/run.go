@@ -20,6 +20,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/supervisor"
 	"github.com/coordd/coordd/internal/config/flagset"
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -247,9 +248,9 @@ func defaultLinger(scheduled bool) cli.WaitFlag {
 
 // setLimits validates the durations and derives the supervisor's limits.
 func (o *runOptions) setLimits() error {
-	if o.ttl < leases.MinCommandTTL || o.ttl > leases.MaxTTL || o.ttl%time.Millisecond != 0 {
+	if o.ttl < timing.MinCommandTTL || o.ttl > leases.MaxTTL || o.ttl%time.Millisecond != 0 {
 		return cli.Usagef("invalid --ttl %v: want from %v to %v, in whole milliseconds",
-			o.ttl, leases.MinCommandTTL, leases.MaxTTL)
+			o.ttl, timing.MinCommandTTL, leases.MaxTTL)
 	}
 
 	o.limits = supervisor.LimitsFor(o.ttl)

@@ -1,4 +1,6 @@
-package leases
+// Package format has the errors and constants that the stored formats share: the Raft log, its
+// snapshots and the arbiter's registers.
+package format
 
 import (
 	"errors"
@@ -10,6 +12,9 @@ import (
 // FirstRelease is the oldest release that can read what this one writes. Update it together with
 // table.SnapshotVersion and the version of log entries.
 const FirstRelease = "0.1.0"
+
+// ShardHash identifies the hash function of leases.Shards.Of in the root register.
+const ShardHash = "fnv-1a-64"
 
 var (
 	// ErrUnreadable means that the data requires a newer release. See UnreadableError.
