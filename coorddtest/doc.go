@@ -16,7 +16,8 @@
 // # Testing a scheduled job
 //
 // Inside a [testing/synctest] bubble, the cluster runs in virtual time, which starts at midnight UTC on
-// 2000-01-01. A test can then use the job's real schedule:
+// 2000-01-01. The member keeps working meanwhile, so a virtual hour costs a few seconds of CPU time.
+// Make the job's schedule a parameter, and test it with a frequent one:
 //
 //	synctest.Test(t, func(t *testing.T) {
 //		c := coorddtest.New(t).Client()
@@ -25,9 +26,9 @@
 //		ctx, stop := context.WithCancel(t.Context())
 //		defer stop()
 //
-//		err := c.Cron(ctx, "billing", "0 2 * * *", func(ctx context.Context, run client.CronRun) error {
+//		err := c.Cron(ctx, "billing", "* * * * *", func(ctx context.Context, run client.CronRun) error {
 //			defer stop()
-//			return bill(ctx, run) // run.Time is 02:00 on 2000-01-01
+//			return bill(ctx, run)
 //		})
 //		if err != nil {
 //			t.Fatal(err) // the run did not complete

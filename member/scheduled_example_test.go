@@ -51,14 +51,15 @@ func serve(ctx context.Context) error {
 		}
 	}()
 
-	if err := scheduleBilling(ctx, m.Client(), db); err != nil {
+	if err := scheduleBilling(ctx, m.Client(), db, "0 2 * * *"); err != nil {
 		return err
 	}
 	return m.Node().Err()
 }
 
-// scheduleBilling blocks until ctx ends. A test can call it with a client from package coorddtest.
-func scheduleBilling(ctx context.Context, c *client.Client, db *sql.DB) error {
+// scheduleBilling blocks until ctx ends. A test can call it with a client from package coorddtest,
+// and a frequent schedule.
+func scheduleBilling(ctx context.Context, c *client.Client, db *sql.DB, schedule string) error {
 	const job = "billing" // also the name of its lease, and so the guard's scope
 
 	g := sqlguard.New(db, sqlguard.PostgreSQL, job)
@@ -78,5 +79,5 @@ func scheduleBilling(ctx context.Context, c *client.Client, db *sql.DB) error {
 		})
 	}
 
-	return c.Cron(ctx, job, "0 2 * * *", bill, client.WithRetries(3), client.WithDrain(15*time.Second))
+	return c.Cron(ctx, job, schedule, bill, client.WithRetries(3), client.WithDrain(15*time.Second))
 }
