@@ -147,7 +147,7 @@ func (s *Store) checkBytes(p checkpoints.Put, quota *quotas.Quota, growth uint64
 		return &leases.ExhaustedError{
 			Resource: fmt.Sprintf("bytes in the checkpoints of lease %q", p.Key.Lease),
 			Limit:    s.limits.Lease,
-			Flag:     leases.MemoryFlag(flagLease, s.limits.Lease, checkpoints.DefaultLimits().Lease),
+			Flag:     quotas.MemoryFlag(flagLease, s.limits.Lease, checkpoints.DefaultLimits().Lease),
 		}
 	}
 
@@ -190,7 +190,7 @@ func (s *Store) TotalUse() quotas.Use {
 		Resource: "bytes in all checkpoints",
 		Used:     int(s.bytes),
 		Limit:    int(s.limits.Total),
-		Flag:     leases.MemoryFlag(flagTotal, s.limits.Total, checkpoints.DefaultLimits().Total),
+		Flag:     quotas.MemoryFlag(flagTotal, s.limits.Total, checkpoints.DefaultLimits().Total),
 	}
 }
 

@@ -20,6 +20,7 @@ import (
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/protocol/rules"
+	"github.com/coordd/coordd/internal/version/format"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -168,7 +169,7 @@ func newSim(cfg Config) *Sim {
 	s.params = authority.Params{
 		LeaseMs:       s.lease.Milliseconds(),
 		MaxClockDrift: leases.MaxClockDrift,
-		Hash:          leases.ShardHash,
+		Hash:          format.ShardHash,
 		Shards:        leases.Shards{Count: 2, Bytes: leases.MinShardBytes},
 		MinGraceMs:    (s.lease * 3 / 2).Milliseconds(),
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/internal/config/jobcluster"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/protocol/timing"
 	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/internal/scheduler/clienthook"
 	"github.com/coordd/coordd/leases"
@@ -114,10 +115,10 @@ func (j *job) useTTL(ttl time.Duration) error {
 	}
 
 	j.ttl = ttl
-	if ttl < leases.MinCommandTTL {
+	if ttl < timing.MinCommandTTL {
 		return errs.Errorf(leases.ErrInvalid,
 			"domain %s allows a TTL of %v, but a command needs %v; raise the members' --max-delegated-ttl",
-			leases.DomainOf(j.name), ttl, leases.MinCommandTTL)
+			leases.DomainOf(j.name), ttl, timing.MinCommandTTL)
 	}
 	return j.setLimits()
 }
