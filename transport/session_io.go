@@ -259,7 +259,7 @@ func (s *session) deliver(replies []*coorddv1.Reply) {
 	}
 	s.mu.Unlock()
 
-	// The callbacks run without the lock, because they may start other calls.
+	// The callbacks run without the lock, because they take their callers' locks.
 	for i, c := range s.delivering {
 		if c != nil {
 			c.complete(callResult{reply: replies[i], err: wire.FromStatus(replies[i].Status)})
