@@ -16,9 +16,9 @@ type Mode = authority.Mode
 
 // Modes.
 const (
-	ModeRaft      = authority.Raft      // "raft": in the Raft log, which is the normal case
-	ModeFallback  = authority.Fallback  // "fallback": in the arbiter, after a takeover or a handover
-	ModeImporting = authority.Importing // "importing": moving from the arbiter to the Raft log
+	ModeRaft      Mode = authority.Raft      // "raft": in the Raft log, which is the normal case
+	ModeFallback  Mode = authority.Fallback  // "fallback": in the arbiter, after a takeover or a handover
+	ModeImporting Mode = authority.Importing // "importing": moving from the arbiter to the Raft log
 )
 
 // Transition is one change of the epoch or mode. It has these fields:
