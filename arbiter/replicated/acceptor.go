@@ -14,10 +14,11 @@ import (
 // the node does that for it: it changes a copy of the key's record, and writes it back by a
 // conditional write. If another node was faster, it repeats the step on the record that it finds.
 //
-// Paxos also assumes that an acceptor never forgets, but a store can be wiped, replaced or restored.
-// So each store has a marker with its ID and the set of stores in which it votes. A record counts
-// only if it has that ID (P10). And the absence of a value counts only if a later read of the marker
-// shows that the store was not wiped (P6).
+// Paxos also assumes that an acceptor never forgets, but a store can be wiped, replaced or
+// restored. So each store has a marker with its ID and the set of stores in which it votes. A
+// record counts only if it has that ID (P10). And the absence of a value counts only if a later
+// read of the marker shows that the store was not wiped (P6). The labels are rules in
+// docs/design/protocol.md, section 11.
 type acceptor struct {
 	store   *Store
 	index   int // of replica in store.replicas
@@ -72,8 +73,11 @@ func (a *acceptor) read(ctx context.Context) (record, error) {
 	return current, nil
 }
 
-// apply repeats update until it needs no further write. It starts from the cached record, which saves
-// a read. If that is out of date, the failed write returns the real one.
+// apply repeats update until it needs no further write. It starts from the cached record, which
+// saves a read. If that is out of date, the failed write returns the real one.
+//
+// For example, accepting a value in a store that has no record takes four passes: create the record
+// without a value, read the marker, write the value, and find that update has nothing left to do.
 func (a *acceptor) apply(ctx context.Context, update step) (record, error) {
 	current := a.cached()
 	verified := false // the marker was read after current
@@ -87,7 +91,10 @@ func (a *acceptor) apply(ctx context.Context, update step) (record, error) {
 		switch {
 		case !a.owns(current) && replaceable:
 			next = a.firstRecord(current, update)
-			verified = !a.store.rules.On(rules.CreateEmpty) // the new record needs its own check
+
+			// The new record needs its own check, so this is false: rules.On is always true outside
+			// tests.
+			verified = !a.store.rules.On(rules.CreateEmpty)
 
 		case a.isFromLaterSet(current):
 			return record{}, a.laterSetError(ctx)
@@ -117,7 +124,7 @@ func (a *acceptor) apply(ctx context.Context, update step) (record, error) {
 
 		current = stored
 		if !written {
-			verified = false
+			verified = false // the marker was read before the record that was found instead
 		}
 	}
 }
@@ -140,9 +147,13 @@ func (a *acceptor) identify(ctx context.Context) error {
 		return a.store.checkVote(m, a.set)
 	}
 
-	// One of three stores that was rolled back loses its vote for all keys. In a set of two, every
-	// majority includes the intact store anyway. Several stores show a rollback if one key was deleted
-	// from them and written again. Only that key fails then, or no majority would be left for the rest.
+	// A store that was rolled back may have forgotten any promise, so it loses its vote for all
+	// keys. There are two exceptions.
+	//
+	// In a set of two, every majority includes the intact store anyway.
+	//
+	// And several stores show a rollback if one key was deleted from them and written again. Only
+	// that key fails then, or no majority would be left for the rest.
 	if err := a.replica.rollbackErr(); err != nil {
 		if len(a.set.Members) == MaxStores && a.store.rolledBackStores() == 1 {
 			return err
@@ -192,8 +203,9 @@ func (a *acceptor) owns(r record) bool {
 // lacksValue reports whether r says that the store has accepted nothing, as it would after a wipe.
 func (a *acceptor) lacksValue(r record) bool { return !a.owns(r) || !r.hasValue() }
 
-// isFromLaterSet reports whether r has a promise that was made after a change of the set. Such a
-// record does not count, because a majority of a.set may no longer have the latest value (P8).
+// isFromLaterSet reports whether r has a promise that was made after a change of the set, which
+// raises its generation. Such a record does not count, because a majority of a.set may no longer
+// have the latest value (P8).
 func (a *acceptor) isFromLaterSet(r record) bool {
 	return a.store.rules.On(rules.GenerationFence) && a.owns(r) && r.Promised.Generation > a.set.Generation
 }
@@ -261,7 +273,8 @@ func (a *acceptor) swap(ctx context.Context, next record) (_ record, written boo
 	err := a.replica.CompareAndSwap(ctx, a.key, next.version, w)
 	written = err == nil
 
-	// A lost write counts even without a value, because a node must learn that its writes hang (V30).
+	// If a.sent is set, a failed call reports an unknown outcome. A write whose response was lost
+	// sets it even without a value, because a node must learn that its writes hang (V30).
 	acceptedValue := written && next.hasValue()
 	if acceptedValue || errors.Is(err, arbiter.ErrUnknown) {
 		a.sent = true
@@ -281,6 +294,7 @@ func (a *acceptor) swap(ctx context.Context, next record) (_ record, written boo
 	}
 
 	// An only store may have lost the record, and a repeated step must not overwrite the evidence.
+	// errRefused makes the proposer read again instead.
 	recordChanged := !written && next.version > 0
 	if recordChanged && len(a.set.Members) == 1 && !a.merged {
 		return record{}, false, errRefused
@@ -307,7 +321,8 @@ func foundInstead(err error, from arbiter.Version) (_ arbiter.Register, ok bool)
 func (a *acceptor) received(
 	ctx context.Context, floor arbiter.Version, reg arbiter.Register, err error,
 ) (record, error) {
-	// The record fails its checksum.
+	// The record fails its checksum. If it is the only copy, a value that is marked as damaged
+	// takes its place.
 	if damage, ok := errors.AsType[*arbiter.DamagedError](err); ok {
 		first := ballot{Generation: a.set.Generation}
 		value := proposal{Ballot: first, Version: damage.Version, Damaged: true}
@@ -356,7 +371,7 @@ func (a *acceptor) lost(ctx context.Context, cause problem, remains record) (rec
 
 	a.store.cache.with(a.key, func(e *cacheEntry) {
 		e.records[a.index] = remains
-		e.owned = nil
+		e.owned = nil // the next write must not build on this node's last value
 	})
 
 	return remains, nil

@@ -12,13 +12,17 @@ import (
 	"github.com/coordd/coordd/internal/retry"
 )
 
-// This file moves an arbiter from one set of stores to another while nodes use it (P9). Each store
-// has a marker that names its set, with a generation that rises with each change.
+// This file moves an arbiter from one set of stores to another while nodes use it (rule P9 in
+// docs/design/protocol.md). Each store has a marker that names its set, with a generation that
+// rises with each change.
 //
-// A value is safe in a majority of the set that it was written in. So a new set can take over only if
-// each of its majorities overlaps each majority of the old one. The change then rewrites every key,
-// which puts the value into a majority of the new set. Until it has done so, the markers list the old
-// set as Earlier, and any further set must overlap that too.
+// A value is safe in a majority of the set that it was written in. So a new set can take over only
+// if each of its majorities overlaps each majority of the old one. The change then rewrites every
+// key, which puts the value into a majority of the new set. Until it has done so, the markers list
+// the old set as Earlier, and any further set must overlap that too.
+//
+// For example, {A, B, C} can become {A, B}, since any two of the three include A or B. But it
+// cannot go on to {A} before the rewrite, because a value may be only in B and C.
 
 // A change retries each write and each key for retryFor, with random delays that grow to the maximum.
 const (
@@ -38,7 +42,7 @@ func (c *change) apply(ctx context.Context, stores []*inspectedStore) error {
 		return err
 	}
 
-	if c.rules.On(rules.ChangeRewrites) && len(next.Earlier) > 0 {
+	if c.rules.On(rules.ChangeRewrites) && len(next.Earlier) > 0 { // rules.On is always true outside tests
 		if err := c.rewriteAll(ctx, stores); err != nil {
 			return err
 		}
@@ -90,8 +94,9 @@ func (c *change) nextMarker(stores []*inspectedStore) (marker, error) {
 	return next, nil
 }
 
-// isLastSet reports whether the stores are the members of c.last, and can all be given its marker. A
-// store cannot if a concurrent change has given it another set of that generation or a later one.
+// isLastSet reports whether the stores are the members of c.last, the latest set that their markers
+// name, and can all be given its marker. A store cannot if a concurrent change has given it another
+// set of that generation or a later one.
 func (c *change) isLastSet(stores []*inspectedStore) bool {
 	if len(stores) != len(c.last.Members) {
 		return false
@@ -107,7 +112,8 @@ func (c *change) isLastSet(stores []*inspectedStore) bool {
 	return true
 }
 
-// writeMarkers gives the stores the marker next, in order. It skips those that are already as far.
+// writeMarkers gives the stores the marker next, in order. It skips those that already have that
+// set with no more Earlier sets, so a finished change never becomes unfinished again.
 func (c *change) writeMarkers(ctx context.Context, stores []*inspectedStore, next marker) error {
 	if err := arbiter.ContextErr(ctx); err != nil {
 		return err

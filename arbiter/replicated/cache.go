@@ -31,7 +31,9 @@ type cacheEntry struct {
 	owned   *proposal // this node's last confirmed write, whose ballot it may use again (P3), or nil
 	reached bool      // the last round of requests got enough responses to decide
 
-	// noWaitFor is this node's last ballot, or the last that it waited for; see proposer.yield.
+	// A ballot numbers an attempt to write, and a node that sees another's unfinished attempt waits
+	// for it once; see proposer.yield. noWaitFor is this node's last ballot, or the last that it
+	// waited for.
 	noWaitFor ballot
 
 	// bytes is the size of the largest value that the records have had. It counts once, because
@@ -78,7 +80,8 @@ func (c *cache) evictLocked(keep *cacheEntry) {
 func (c *cache) put(key string, index int, r record) {
 	c.with(key, func(e *cacheEntry) {
 		old := e.records[index]
-		notNewer := old.version > r.version || old.nonce == r.nonce
+		sameWrite := old.nonce == r.nonce
+		notNewer := old.version > r.version || sameWrite
 		if old.Store == r.Store && notNewer { // versions from different stores are not comparable
 			return
 		}

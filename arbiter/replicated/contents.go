@@ -20,8 +20,9 @@ import (
 // that is about to join.
 //
 // A store holds one record for each register, and a marker with its own ID and its set. Each record
-// names the ID that it was written for, and counts only while the marker has that ID (P10). So a new
-// ID empties a store in one write, and needs no permission to delete.
+// names the ID that it was written for, and counts only while the marker has that ID (rule P10 in
+// docs/design/protocol.md). So a new ID empties a store in one write, and needs no permission to
+// delete.
 
 // concurrency is the number of keys that a change works on at a time.
 const concurrency = 16
@@ -144,7 +145,8 @@ func (s *inspectedStore) scan(
 // writes nothing, so it can run before the operator has confirmed a change.
 func (s *inspectedStore) requireEmpty(ctx context.Context) error {
 	return s.scan(ctx, func(_ context.Context, _ string, reg arbiter.Register) error {
-		// An interrupted change has reset this store. Its records are void or have never counted.
+		// A store in no set has an ID only if an interrupted change has reset it. Its records are
+		// void or have never counted.
 		if s.marker.Self != "" {
 			return nil
 		}
@@ -177,7 +179,7 @@ func (s *inspectedStore) clearDamaged(ctx context.Context) error {
 			return nil
 		}
 
-		void := record{nonce: reg.Nonce}
+		void := record{nonce: reg.Nonce} // it names no ID, so it never counts
 
 		return s.CompareAndSwap(ctx, key, reg.Version, void.write())
 	})

@@ -12,9 +12,10 @@ import (
 	"github.com/coordd/coordd/arbiter"
 )
 
-// Init and Recover make stores an arbiter when there is no working majority to build on: because the
-// arbiter is new, or because most of its stores have lost their data. Nodes never do that themselves.
-// To them, wiped stores must look like an outage, or they would start a second cluster (P12).
+// Init and Recover make stores an arbiter when there is no working majority to build on: because
+// the arbiter is new, or because most of its stores have lost their data. Nodes never do that
+// themselves. To them, wiped stores must look like an outage, or they would start a second cluster
+// (rule P12 in docs/design/protocol.md).
 //
 // A store belongs to an arbiter once its marker, a register of its own, names the arbiter's ID and
 // set of stores. Giving a store a new ID of its own voids all that it held (P10).
@@ -29,6 +30,8 @@ func Init(ctx context.Context, replicas []Replica, registers map[string][]byte, 
 		return "", err
 	}
 
+	// Create an arbiter only if no marker names one, and the caller does not expect a particular
+	// one.
 	if !c.last.hasSet() && c.ID == AnyID {
 		if err := c.create(ctx, registers); err != nil {
 			return "", err
@@ -174,15 +177,16 @@ func Recover(ctx context.Context, replicas []Replica, opts Options) error {
 	}
 
 	// The remaining stores form a set of their own first. Otherwise empty ones could outvote them.
-	// Earlier marks the change as unfinished, so that a repeated call keeps the stores that do not
-	// have this marker yet.
+	// Earlier, which lists the sets whose values are still to be copied, marks the change as
+	// unfinished, so that a repeated call keeps the stores that do not have this marker yet.
 	next := marker{Arbiter: c.ID, Generation: c.last.Generation + 1, Members: membersOf(set)}
 	next.Earlier = [][]member{next.Members}
 	if err := c.writeMarkers(ctx, set, next); err != nil {
 		return err
 	}
 
-	// Finish that change, and then add the empty stores one at a time.
+	// Finish that change, and then add the empty stores one at a time. If A remains, and B and C
+	// are empty, the sets are {A}, {A, B} and {A, B, C}.
 	for added := range len(empty) + 1 {
 		if err := c.apply(ctx, slices.Concat(set, empty[:added])); err != nil {
 			return err

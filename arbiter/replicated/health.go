@@ -83,7 +83,7 @@ func arbiterName(set marker, stores []arbiter.Health) string {
 	return fmt.Sprintf("%d stores", cmp.Or(len(set.Members), len(stores)))
 }
 
-// storeHealth describes replica i and its vote in a set.
+// storeHealth describes replica i, one of the configured stores, and its vote in a set.
 func (s *Store) storeHealth(set marker, i int) arbiter.Health {
 	health := s.replicas[i].health()
 	found, known := s.replicas[i].cached()
@@ -95,7 +95,7 @@ func (s *Store) storeHealth(set marker, i int) arbiter.Health {
 	if position >= 0 {
 		health.Site = cmp.Or(health.Site, set.Members[position].Site)
 	}
-	health.Unused = position < 0 && set.hasSet()
+	health.Unused = position < 0 && set.hasSet() // it leads to no member of the set
 
 	switch {
 	case health.Err != nil:
@@ -148,13 +148,13 @@ func noVoteError(m, set marker) error {
 	switch {
 	case !m.exists():
 		return errs.Errorf(nil, "it is new or was wiped; run coordd arbiter add")
-	case !m.hasSet() || listed:
+	case !m.hasSet() || listed: // it is about to be added, or is a member with another marker
 		return errs.Errorf(nil, "a change of the stores has not reached it; repeat the last coordd arbiter command")
 	case m.Arbiter != set.Arbiter:
 		return errs.Errorf(nil, "it belongs to another arbiter; check its URL")
 	case m.splitFrom(set):
 		return errs.Errorf(nil, "it has continued as a separate arbiter; stop the members that use it")
-	case m.Generation > set.Generation && m.has(m.Self):
+	case m.Generation > set.Generation && m.has(m.Self): // it is in a later set that has no majority yet
 		return errUnfinished
 	}
 

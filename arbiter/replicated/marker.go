@@ -10,7 +10,8 @@ import (
 // markerKey is the register of each store that holds its marker.
 const markerKey = "replicated/marker"
 
-// marker says which set of stores a store belongs to (P6). It is stored as JSON.
+// marker says which set of stores a store belongs to (rule P6 in docs/design/protocol.md). It is
+// stored as JSON.
 //
 // An arbiter needs a majority of its stores, so all nodes must agree on which those are. Their
 // configurations cannot decide that: they change one by one, and a URL may lead to a store that was
@@ -114,8 +115,9 @@ func shared(a, b []member) int {
 	return count
 }
 
-// overlap reports whether the sizes of two sets ensure that every majority of a has a store in common
-// with every majority of b: together, the two majorities have more stores than there are.
+// overlap reports whether the sizes of two sets ensure that every majority of a has a store in
+// common with every majority of b: together, the two majorities have more stores than there are.
+// For {A, B, C} and {A, B}, that is 2+2 > 3. For {A, B, C} and {A}, 2+1 is not enough.
 func overlap(a, b []member) bool {
 	union := len(a) + len(b) - shared(a, b)
 

@@ -29,7 +29,7 @@ import (
 // other forever.
 //
 // Two invariants hold throughout: a ballot proposes at most one value for each version, and a call
-// reports only confirmed values.
+// reports only confirmed values. The labels are rules in docs/design/protocol.md, section 11.
 type proposer struct {
 	*Store
 	key     string
@@ -85,7 +85,8 @@ func (p *proposer) load(ctx context.Context) (proposal, error) {
 			return proposal{}, err
 		}
 
-		// A new ballot would disturb the writer that is in the way, so first give it time to finish.
+		// A new ballot would disturb the writer that is in the way, so first give it time to
+		// finish. Read at least twice before taking one.
 		waited := p.yield(ctx)
 		if waited || try == 0 {
 			continue
@@ -112,8 +113,10 @@ func (p *proposer) read(ctx context.Context) (proposal, error) {
 	}
 	p.roundTrip.Store(int64(time.Since(start)))
 
-	// A slower store may have shown an unfinished write last time. Complete it now. If that happened
-	// only much later, the change of the register would restart a node's wait for a takeover.
+	// A slower store may have shown an unfinished write last time. Complete it now. That is safe,
+	// because a write with an unknown outcome may take effect at any time. If that happened only
+	// much later, it would delay a node that waits for the register to stay unchanged before it
+	// takes over from a leader.
 	value := highest(records)
 	p.cache.with(p.key, func(e *cacheEntry) {
 		cached := highest(e.recordsIn(set))
@@ -122,8 +125,8 @@ func (p *proposer) read(ctx context.Context) (proposal, error) {
 		}
 	})
 
-	// Unless the majority agrees, a later read could miss the value. Copy it with its own ballot, which
-	// does not disturb its writer.
+	// Unless the majority agrees, a later read could miss the value. Copy it with its own ballot,
+	// which does not disturb its writer. Here and below, rules.On is always true outside tests.
 	differs := slices.ContainsFunc(records, func(r record) bool { return r.Accepted.compare(value) != 0 })
 	if !p.rules.On(rules.ReadCopies) || !differs {
 		return value, nil
@@ -207,8 +210,8 @@ func (p *proposer) swapFromCache(
 		return proposal{}, errRefused
 	}
 
-	// The cache may be out of date. The limit keeps a write that has already lost from taking the
-	// ballot from the winner.
+	// The cache may be out of date. A version above from means that this write has already lost.
+	// The limit keeps it from taking the ballot from the winner.
 	limit := from
 
 	return p.swapWithNewBallot(ctx, limit, from, w)
@@ -266,6 +269,7 @@ func (p *proposer) takeBallot(set marker, from arbiter.Version, w arbiter.Write)
 		}
 
 		// Only a confirmed write puts it back, so a ballot proposes one value per version (P3).
+		// After a failure, some store may hold the failed value under this ballot.
 		if p.rules.On(rules.BallotDropped) {
 			e.owned = nil
 		}
@@ -285,6 +289,9 @@ func (p *proposer) swapMerged(
 		return proposal{}, errRefused
 	}
 
+	// The acceptor calls this first with the cached record, and again with the stored one after
+	// each write. A mismatch after the first call is therefore confirmed: it is this write, or one
+	// that rules it out.
 	steps := 0
 	promiseAndAccept := func(r *record) (write bool, _ error) {
 		steps++
@@ -350,9 +357,9 @@ func (p *proposer) prepare(ctx context.Context, limit arbiter.Version) (marker, 
 		late := r.Accepted.Version > limit || sameRound
 
 		switch {
-		case order > 0:
+		case order > 0: // the store has promised a higher ballot
 			return false, errRefused
-		case order < 0 && late && !hasPromise.Load():
+		case order < 0 && late && !hasPromise.Load(): // it could promise, but this proposer gives way
 			return false, errRefused
 		case order == 0 || !p.rules.On(rules.BallotPromised): // the promise is stored
 			hasPromise.Store(true)
@@ -408,6 +415,8 @@ func (p *proposer) yield(ctx context.Context) bool {
 	p.cache.with(p.key, func(e *cacheEntry) {
 		records := e.recordsIn(set)
 		promise := highestPromise(records, set)
+
+		// Round 0 means that there is no promise. One above every accepted ballot has no value yet.
 		unused := promise.Round > 0 && promise.compare(highest(records).Ballot) > 0
 		if unused && promise != e.noWaitFor {
 			mustWait = true

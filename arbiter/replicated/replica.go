@@ -75,7 +75,8 @@ type replica struct {
 	errors      uint64        // failed requests
 	read, write result
 
-	// A loss of data counts until the store gets a new ID.
+	// A loss of data counts until the store gets a new ID (marker.Self), as it does when it is
+	// added again.
 	damage     error // a record is damaged or lost; otherwise nil
 	rolledBack bool  // damage is a rollback, so that no record can be trusted
 
@@ -143,7 +144,8 @@ func isStoreFailure(err error) bool {
 		return false
 	}
 
-	_, showsRegister := foundInstead(err, 0)
+	const fromMissing arbiter.Version = 0 // so that any register that the error shows counts
+	_, showsRegister := foundInstead(err, fromMissing)
 
 	return !showsRegister && !errs.IsAny(err, arbiter.ErrDamaged, arbiter.ErrNotRegister)
 }

@@ -5,10 +5,10 @@ import (
 	"slices"
 )
 
-// Add and Remove change an arbiter's set of stores by one, while nodes keep using it (P9). Each store
-// records the set in its marker. The functions here decide from the markers whether a change is
-// possible, and whether it is new or continues one that was interrupted. change.apply then writes the
-// new markers and copies the registers.
+// Add and Remove change an arbiter's set of stores by one, while nodes keep using it (rule P9 in
+// docs/design/protocol.md). Each store records the set in its marker. The functions here decide
+// from the markers whether a change is possible, and whether it is new or continues one that was
+// interrupted. change.apply then writes the new markers and copies the registers.
 
 // Add makes a store part of the arbiter, while nodes keep running. The store must be empty, or one
 // that was removed from this arbiter. If it has the name of a store that has lost its data, it
@@ -29,6 +29,8 @@ func Add(ctx context.Context, replicas []Replica, added Replica, opts Options) e
 		return err
 	}
 
+	// Adding a store voids its contents, so refuse one that serves another arbiter, or that has
+	// continued as a separate one.
 	foreign := store.marker.Arbiter != c.last.Arbiter || store.marker.splitFrom(c.last)
 	if store.marker.hasSet() && foreign {
 		return reject("cannot add %s: %v", store.Name, noVoteError(store.marker, c.last))
@@ -73,8 +75,9 @@ func (c *change) add(ctx context.Context, set []*inspectedStore, store *inspecte
 		return err
 	}
 
-	// In a set of two, a damaged record would leave its key without a majority. In a set of one, a
-	// rewrite turns it into an intact record of a damaged value, which can be copied.
+	// In a set of two, a damaged record (a store's copy of a register) would leave its key without
+	// a majority. In a set of one, a rewrite turns it into an intact record of a damaged value,
+	// which can be copied.
 	if len(set) == 1 {
 		if err := c.rewriteAll(ctx, set); err != nil {
 			return err
@@ -132,15 +135,18 @@ func Remove(ctx context.Context, replicas []Replica, removed Replica, opts Optio
 	}
 
 	// Check the remaining records, unless one store is left and there is no choice but to use it.
+	// That is the case if the removed store is not intact: it is down, or has lost its ID.
 	intact := store.marker.Self == missing[0].ID
-	if err := c.verify(ctx, set, len(set) == 2 || intact); err != nil {
+	checkRecords := len(set) == 2 || intact
+	if err := c.verify(ctx, set, checkRecords); err != nil {
 		return err
 	}
 	if err := c.confirm(Plan{Stores: namesOf(set), Removed: store.Name, Responds: store.err == nil}); err != nil {
 		return err
 	}
 
-	// Of two stores, tell the removed one first, so that the opposite removal fails.
+	// Of two stores, tell the removed one first, so that a concurrent removal of the other store
+	// fails.
 	if len(set) == 1 && intact {
 		next.Self = store.marker.Self
 		if err := store.writeMarker(ctx, next); err != nil {
@@ -154,8 +160,10 @@ func Remove(ctx context.Context, replicas []Replica, removed Replica, opts Optio
 // planRemoval returns the stores that form the set after a removal, and its marker. Normally those
 // are the remaining members.
 //
-// But a store may fail during the removal of another. The one member that then remains may lack some
-// values. If the departing store is among the listed ones, its records still count, so it stays.
+// But a store may fail during the removal of another. The one member that then remains may lack
+// some values. If the departing store is among the listed ones, its records still count, so it
+// stays. For example, B fails while C is being removed from {A, B, C}. Removing B then gives {A,
+// C}, because A alone may lack a value that was written to B and C.
 func (c *change) planRemoval(remaining, listed []*inspectedStore) ([]*inspectedStore, marker, error) {
 	next, err := c.nextMarker(remaining)
 	if err == nil {

@@ -8,8 +8,9 @@ import (
 )
 
 // Before a Store can count a majority, it must know the set of stores that make up the arbiter. Its
-// replicas do not say, because a URL may be wrong or out of date. Each store has a marker instead,
-// which names the arbiter's ID and its set, with a generation that rises with each change (P6).
+// replicas, the stores that it was configured with, do not say, because a URL may be wrong or out
+// of date. Each store has a marker instead, which names the arbiter's ID and its set, with a
+// generation that rises with each change (rule P6 in docs/design/protocol.md).
 //
 // This file chooses the set from the markers. A set is usable if a majority of its stores have its
 // marker. A marker value stands for a store's own marker, or for the set that it names.
@@ -104,8 +105,9 @@ func (s *Store) isOwnArbiterLocked(set marker, markers []marker) bool {
 	return s.id == AnyID && s.unrivaled(set, markers)
 }
 
-// unrivaled reports whether a set has more of the replicas than any other arbiter may have. A replica
-// may belong to another until it has responded or failed.
+// unrivaled reports whether a set has more of the replicas than any other arbiter may have. A
+// replica may belong to another until it has responded or failed. For example, a set of one store
+// is not accepted on that store's response while a second replica is still silent.
 func (s *Store) unrivaled(set marker, markers []marker) bool {
 	rivals := 0
 	for _, r := range s.replicas {

@@ -68,12 +68,14 @@ type RaiseEpoch struct{ Epoch uint32 }
 // Raft barrier, so that the lease table is final. Report the result to Done.
 type Drain struct{}
 
-// Install follows Drain. It copies the table's leases to the shards in Epoch, as if their holders had
-// reclaimed them. Report the result to Done.
+// Install follows Drain. It copies the table's leases to the shards in Epoch, as if their holders
+// had presented them again. Report the result to Done.
 type Install struct{ Epoch, RaftEpoch uint32 }
 
-// Survey finds the valid leases in the logs of Voters and installs them in every shard (section 5a).
-// The driver keeps trying until the grace period of Epoch ends. Report the result to Done.
+// Survey finds the valid leases in the logs of Voters and installs them in every shard
+// (docs/design/protocol.md, section 5a). That ends the grace period at the start of fallback mode,
+// in which nothing new is granted. The driver keeps trying until the grace period of Epoch ends.
+// Report the result to Done.
 type Survey struct {
 	Epoch, RaftEpoch uint32
 	Voters           []string // server IDs
@@ -86,8 +88,8 @@ type FormGroup struct{ Cluster, Group leases.ID }
 // JoinGroup leaves the current Raft group, if any, for Group. Report the result to GroupChanged.
 type JoinGroup struct{ Cluster, Group leases.ID }
 
-// Rejoin discards the log and the job state of a removed ephemeral member, which then joins Group
-// as a new incarnation (E4). Report the result to GroupChanged.
+// Rejoin discards the log and the job state of a removed ephemeral (diskless) member, which then
+// joins Group under a new server ID (E4). Report the result to GroupChanged.
 type Rejoin struct{ Cluster, Group leases.ID }
 
 func (Load) action()               {}

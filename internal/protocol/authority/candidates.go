@@ -7,7 +7,8 @@ import (
 )
 
 // The takeover candidates are the nodes that may take authority from a Raft leader that has stopped
-// writing the root register. The leader lists them in that register (W6).
+// writing the root register. That register, a value in the external arbiter, says who may grant
+// leases. The leader lists the candidates in it (W6).
 //
 // The list is a trade-off. Every live member should be on it, because any of them may be the one
 // that survives. But during an arbiter outage the leader can serve only while every candidate
@@ -25,14 +26,14 @@ func (m *Machine) nextCandidates() []string {
 }
 
 // shouldBeCandidate decides about one member, by whether the leader reaches it and otherwise by its
-// heartbeats in the arbiter.
+// heartbeats in the arbiter. Those show that it is alive or dead, or neither yet.
 func (m *Machine) shouldBeCandidate(name string) bool {
 	listed := slices.Contains(m.root.Candidates, name)
 	peer := m.absent.find(name)
 	reachable := peer == nil
 
 	switch {
-	case !m.on(rules.CandidatesLive) && !reachable && peer.alive():
+	case !m.on(rules.CandidatesLive) && !reachable && peer.alive(): // m.on is always true outside tests
 		return false
 
 	case reachable || peer.alive():
@@ -47,9 +48,10 @@ func (m *Machine) shouldBeCandidate(name string) bool {
 	}
 }
 
-// mayAddCandidates reports whether the arbiter seems to accept this leader's writes. The leader needs
-// a new candidate's promise as soon as it sends the write that adds it (S5). A member that started
-// during an arbiter outage cannot give one (V16).
+// mayAddCandidates reports whether the arbiter seems to accept this leader's writes. The leader
+// needs a new candidate's promise as soon as it sends the write that adds it (S5). A member that
+// started during an arbiter outage cannot give one, because it must first read the root register
+// (V16).
 func (m *Machine) mayAddCandidates() bool {
 	if !m.on(rules.CandidatesDeferred) {
 		return true

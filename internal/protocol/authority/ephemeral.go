@@ -13,14 +13,21 @@ import (
 )
 
 // Ephemeral members have no disk and a new name at every start, like the replicas of an application
-// (section 7b). Two things are different in a cluster of them.
+// (docs/design/protocol.md, section 7b). Two things are different in a cluster of them.
 //
-// The root register in the arbiter decides who is a member, and the Raft configuration follows it.
-// Raft cannot decide that itself, because members also come and go while it has no quorum.
+// The root register, the value in the external arbiter that says who may grant leases, decides who
+// is a member, and the Raft configuration follows it. Raft cannot decide that itself, because
+// members also come and go while it has no quorum.
 //
-// And all takeover candidates may be gone for good, so a new node must be able to take over. The
-// leader does not ask that node for a promise not to. So promises keep the leader's window open only
-// for a limited time after its last write of the root register, and the new node waits that long.
+// The other difference is in the takeover, by which a node replaces a silent leader with fallback
+// mode, where every node serves from the arbiter. A leader serves only during its window, a period
+// in which no takeover is possible. It extends the window to one authority lease (2 s by default)
+// ahead by writing the root register, or by getting a promise not to take over from every takeover
+// candidate. Normally only those nodes, which the register lists, may take over.
+//
+// But ephemeral candidates may all be gone for good, so a new node must be able to take over,
+// although it has promised nothing. So promises keep the window open only for a limited time after
+// the leader's last write (30 s by default), and the new node waits that long.
 
 // promiseLimitLeases is Params.PromiseLimit in authority leases. Safety needs all nodes to agree on it.
 const promiseLimitLeases = 15
@@ -50,7 +57,7 @@ func (m *Machine) checkMemberKind(root *Root) error {
 // limitPromisedWindow returns the end of a window that promises would extend to until (E1).
 func (m *Machine) limitPromisedWindow(until clock.Instant) clock.Instant {
 	root := &m.root
-	if !root.Ephemeral || !m.on(rules.PromiseLimit) {
+	if !root.Ephemeral || !m.on(rules.PromiseLimit) { // m.on is always true outside tests
 		return until
 	}
 
@@ -59,7 +66,8 @@ func (m *Machine) limitPromisedWindow(until clock.Instant) clock.Instant {
 }
 
 // awaitsPromiseLimit reports whether this node is no takeover candidate, but may take over once the
-// promise limit has passed (E2).
+// promise limit has passed (E2). A takeover that an operator is forcing does not wait for that
+// limit.
 func (m *Machine) awaitsPromiseLimit() bool {
 	root := &m.root
 	if !root.Ephemeral || root.Mode != Raft || m.Forcing() {
@@ -138,7 +146,11 @@ func (m *Machine) trackMembership(next *Root) {
 		m.mustRejoin = true
 	}
 
-	// A member that had no reason to write heartbeats until now must not count as dead (V37).
+	// A member that this node cannot reach is dead after deadAfter reads in a row that find its
+	// heartbeat unchanged. It is alive if it is not dead and its heartbeat has ever advanced, and
+	// otherwise undecided. But a member that reached the old owner had no reason to write
+	// heartbeats, so the count starts again (V37). A live member stays alive, and a dead one
+	// becomes undecided.
 	authorityMoved := next.Mode != root.Mode || next.Owner.Node != root.Owner.Node
 	if authorityMoved && m.on(rules.VerdictsReset) {
 		for _, peer := range m.absent {
@@ -171,25 +183,37 @@ func (m *Machine) removeInFallback(now clock.Instant) Action {
 }
 
 // wasRemoved reports whether this ephemeral node still has the identity under which it was removed.
+// Either sign alone could miss that. Root.Removed keeps only the latest removals, and mustRejoin is
+// set only if this node saw a version of the register that listed it.
 func (m *Machine) wasRemoved() bool {
 	root := &m.root
 	return root.Ephemeral && (m.mustRejoin || slices.Contains(root.Removed, m.node.Self.ServerID))
 }
 
-// Leave makes an ephemeral node stop joining groups and failing back, and remove itself in fallback
-// mode (E5). A later Handover does not pin the cluster. In Raft mode, the caller must ask the leader
-// for the removal.
+// Leave prepares an ephemeral node to stop (E5). It no longer forms or joins a Raft group, or
+// starts a return from fallback mode to Raft mode. A later Handover does not pin the cluster in
+// fallback mode, so the other nodes can make that return.
+//
+// In fallback mode, the node removes itself from the members. In Raft mode, the caller must ask the
+// leader for the removal.
 func (m *Machine) Leave() { m.leaving = true }
 
 // mayLeaveFallback reports whether this node is leaving, and is no longer likely to be needed for
-// copying the leases to the arbiter, by its own handover or by a survey of its Raft log.
+// copying the leases to the arbiter at the start of fallback mode. Either its own handover does
+// that, or a survey, which collects the leases from the voters' Raft logs.
 func (m *Machine) mayLeaveFallback(now clock.Instant) bool {
 	root := &m.root
 	if !m.leaving || root.Mode != Fallback || m.handover != nil {
 		return false
 	}
 
-	return root.GraceDone || now.Sub(m.epochFrom) >= m.durations.SurveyRetryDelay
+	// The copying ends the grace period, in which nothing new is granted. The first survey starts
+	// with the epoch, so one that has not succeeded after SurveyRetryDelay may never do so. Leaving
+	// too soon is safe: at worst the grace period runs its full length, and holders reclaim their
+	// leases.
+	surveyOverdue := now.Sub(m.epochFrom) >= m.durations.SurveyRetryDelay
+
+	return root.GraceDone || surveyOverdue
 }
 
 // LeftInFallback reports whether the cluster is in fallback mode, and Leave has completed.

@@ -16,7 +16,9 @@ import (
 )
 
 // A failback returns authority from fallback mode, in which the leases are in the arbiter's shards,
-// to a Raft leader (section 6). The leader takes these steps:
+// to a Raft leader (docs/design/protocol.md, section 6). The root register, another value in the
+// arbiter, records the mode and an epoch that rises when authority moves. The leader takes these
+// steps:
 //
 //   - It verifies that it can read and write every shard quickly (F0).
 //   - It sets importing mode in the root register, which stops all service (F1).
@@ -24,8 +26,9 @@ import (
 //   - It sets Raft mode, and serves (F3).
 //
 // No lease can be renewed during the import. So the leader waits until the holders can afford the
-// pause, and any node abandons an import that takes too long (F4). Failures are recorded in the root
-// register, so that all nodes back off. An operator can pin the cluster to prevent a failback.
+// pause, and any node abandons an import that takes too long (F4). Failures are recorded in the
+// root register, so that all nodes back off. An operator can pin the cluster in fallback mode to
+// prevent a failback.
 
 const (
 	// The wait after a failed failback doubles each time. The first covers two renewals at the
@@ -33,7 +36,7 @@ const (
 	minBackoff = 10 * time.Second
 	maxBackoff = 160 * time.Second
 
-	// forcedSlowdown multiplies the time limits of a forced failback.
+	// forcedSlowdown multiplies the time limits of a failback that an operator has forced.
 	forcedSlowdown = 15
 
 	// maxVerificationAge is how long the result of a verification is used.
@@ -69,7 +72,7 @@ func (f FailbackState) failed(err error) FailbackState {
 	}
 }
 
-// verification is a leader's latest Verify action.
+// verification is a leader's latest Verify action, its test of the shards before an import (F0).
 type verification struct {
 	Verify
 	state    FailbackState // when it started
@@ -87,6 +90,10 @@ func (v *verification) appliesTo(root *Root, now clock.Instant) bool {
 // trackFailback follows the root register from its current version to next.
 func (m *Machine) trackFailback(now clock.Instant, next *Root) {
 	// The time limit of an import, and the backoff after a failure, count from failbackFrom.
+	//
+	// This node's own import is backdated to when it sent the write, or to its last read that still
+	// showed fallback mode, whichever is later. That can only make it abandon the import sooner,
+	// which is safe.
 	startedOwnImport := m.root.Mode == Fallback && next.Mode == Importing && next.Owner.Node == m.cfg.Name
 	failed := next.Failback.Failures > m.root.Failback.Failures
 	switch {
@@ -132,7 +139,9 @@ func (m *Machine) failback(now clock.Instant) Action {
 		return m.continueImport(now)
 	}
 
-	// An earlier leader left this import. Finish it if it is in the table, or else restart it (V7).
+	// An earlier leader left this import. Finish it if the lease table has applied it, which gives
+	// the table the import's epoch, or else restart it (V7). Like every m.on, this one is always
+	// true outside tests.
 	if !m.on(rules.Resume) || m.leader.term <= root.Owner.Term {
 		return nil
 	}
@@ -185,7 +194,7 @@ func (m *Machine) startFailback(now clock.Instant) Action {
 }
 
 // leadsFailback reports whether this node leads a group that may receive authority: the one in the
-// root register, or one that it has formed to replace that.
+// root register, or one that it has formed to replace that (see rebootstrap.go).
 func (m *Machine) leadsFailback() bool {
 	if m.leader == nil || !m.readyToImport() {
 		return false
@@ -201,7 +210,7 @@ func (m *Machine) leadsFailback() bool {
 func (m *Machine) failbackMustWait(now clock.Instant) bool {
 	root := &m.root
 	if m.on(rules.FailbackGrace) && !root.GraceDone {
-		return true // holders may still reclaim their leases (F1)
+		return true // in the grace period, the shards may still lack some valid leases (F1)
 	}
 
 	if failures := root.Failback.Failures; m.on(rules.FailbackBackoff) && failures > 0 {
@@ -247,7 +256,9 @@ func (m *Machine) retryDelay() time.Duration {
 		return 0
 	}
 
-	// The order rotates with each failure, so that a different node goes first each time.
+	// The order rotates with each failure, so that a different node goes first each time. Three
+	// live nodes have the ranks 1 to 3 in name order. They wait 0, 1 and 2 turns after the first
+	// failure, and 2, 0 and 1 turns after the second.
 	rank := m.rank()
 	nodes := max(len(m.node.Alive), rank)
 	rotation := int(attempts.Failures) % nodes
@@ -308,10 +319,11 @@ func (m *Machine) startImport(now clock.Instant) Action {
 	next.Owner = m.leaderOwner()
 	next.GraceDone = true
 	if root.Mode == Fallback {
-		next.Failback.Started = true
+		next.Failback.Started = true // gives the import a time limit; a restart keeps the old value
 	}
 
-	// Include all live nodes, because they may have to take over if this one fails (W6).
+	// Make all live nodes takeover candidates, because they may have to take over if this one fails
+	// (W6).
 	candidates := slices.Concat(m.nextCandidates(), m.node.Alive, []string{m.cfg.Name})
 	slices.Sort(candidates)
 	next.Candidates = slices.Compact(candidates)
@@ -390,7 +402,8 @@ func (m *Machine) finishImport(now clock.Instant) Action {
 	next.Owner = m.leaderOwner()
 	next.Failback = FailbackState{}
 
-	// This write opens the leader's first window, so it publishes what later ones do; see nextRoot.
+	// This write opens the leader's first window, the period in which it may serve. So it publishes
+	// what the writes that extend the window do; see nextRoot.
 	next.Voters = m.voterRecord()
 	next.Candidates = m.nextCandidates()
 	if m.node.Ceiling > next.Ceiling() {
@@ -407,8 +420,9 @@ func (m *Machine) finishImport(now clock.Instant) Action {
 // none, because it interrupts no service.
 func (m *Machine) importLimited() bool { return m.on(rules.ImportLimit) && m.root.Failback.Started }
 
-// importDeadline returns when this node abandons the current import, or 0 if never. The owner goes
-// first. Neither its writes nor a restart of the import by a new leader move the deadline.
+// importDeadline returns when this node abandons the current import, or 0 if never. The owner,
+// which runs the import, goes first. Neither its writes nor a restart of the import by a new leader
+// move the deadline.
 func (m *Machine) importDeadline() clock.Instant {
 	if !m.importLimited() {
 		return 0
@@ -455,9 +469,9 @@ func (m *Machine) abandonImport(now clock.Instant, cause error) Action {
 	return m.write(now, forTakeover, next)
 }
 
-// RequestFailback ends the wait for holders, and shortens the backoff after a failed failback to its
-// minimum. After such a failure and during ForceRebootstrap, it also lets the next attempt take so
-// long that leases may expire.
+// RequestFailback is an operator's request to fail back soon. It ends the wait of HolderWait, and
+// shortens the backoff after a failed failback to its minimum. After such a failure and during
+// ForceRebootstrap, it also lets the next attempt take so long that leases may expire.
 func (m *Machine) RequestFailback() {
 	root := &m.root
 	if root.Mode != Fallback {
@@ -465,7 +479,7 @@ func (m *Machine) RequestFailback() {
 	}
 
 	switch {
-	case root.Failback.Cause != "":
+	case root.Failback.Cause != "": // an attempt has failed; a count of one gives the shortest backoff
 		m.wantRetry = &FailbackState{Requested: true, Failures: 1, Forced: m.rebootstrapForced()}
 	case root.followsTakeover() && !root.Failback.Requested:
 		m.wantRetry = &FailbackState{Requested: true}

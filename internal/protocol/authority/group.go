@@ -12,7 +12,7 @@ import (
 
 // The root register in the arbiter names the one Raft group that may serve, and lists the members
 // so that nodes can find each other. This file claims the register for a cluster, keeps the node in
-// the group that it names, and maintains the list (section 7).
+// the group that it names, and maintains the list (docs/design/protocol.md, section 7).
 //
 // A cluster can have several groups in its life, because one that has lost most of its voters is
 // replaced; see rebootstrap.go. A new group is pending until the register names it.
@@ -29,7 +29,9 @@ func (m *Machine) bootstrap(now clock.Instant) Action {
 		return nil // this node's cluster has not adopted the arbiter yet
 	}
 
-	// A new cluster starts as a failback does, with an import. There are just no leases to import.
+	// A new cluster starts as a failback (the return from fallback mode to Raft mode) does, by
+	// importing the leases from the arbiter. There are just none to import, and none to wait for in
+	// a grace period.
 	root := Root{
 		Cluster:    m.root.Cluster,
 		Params:     m.root.Params,
@@ -50,7 +52,8 @@ func (m *Machine) bootstrap(now clock.Instant) Action {
 }
 
 // mayAdopt reports whether this node leads a running cluster that has committed the adoption of an
-// arbiter with this one's layout of shards (N9).
+// arbiter with this one's layout of shards (N9). An adoption adds an arbiter to a cluster that has
+// had none.
 func (m *Machine) mayAdopt() bool {
 	if m.leader == nil || !m.leader.caughtUp() {
 		return false
@@ -95,7 +98,8 @@ func (m *Machine) reconcileGroup(now clock.Instant) Action {
 		return Rejoin{Cluster: root.Cluster, Group: root.Group}
 	}
 
-	// Stay in the recorded group for as long as it may have a leader.
+	// Stay in the recorded group for as long as it may have a leader. Here and below, m.on is
+	// always true outside tests.
 	if m.node.Group == root.Group {
 		if m.on(rules.PendingGroupCleared) {
 			m.pendingGroup = leases.ID{} // no longer pending, so a replacement is joined (S60)
@@ -109,7 +113,7 @@ func (m *Machine) reconcileGroup(now clock.Instant) Action {
 
 	// The node is in another group, or in none.
 	switch {
-	case m.justBootstrapped():
+	case m.justBootstrapped(): // the register names a group that this node has yet to start
 		return m.formGroup(m.pendingGroup)
 	case m.keepsPendingGroup():
 		return nil
@@ -138,7 +142,7 @@ func (m *Machine) keepsPendingGroup() bool {
 	if m.root.Mode != Fallback || !inPendingGroup {
 		return false
 	}
-	if !m.node.HasLeader {
+	if !m.node.HasLeader { // this refers to the group in the root register
 		return true
 	}
 
@@ -178,8 +182,9 @@ func (m *Machine) recordMembers(next *Root) {
 		return
 	}
 
-	// Do not bring back ephemeral members that are gone. The node's list may be based on an older
-	// version of the register, and the Raft configuration may still have them.
+	// Do not bring back ephemeral (diskless) members that are gone, and that the register no longer
+	// lists. The node's list may be based on an older version of the register, and the Raft
+	// configuration may still have them.
 	next.Members = slices.DeleteFunc(slices.Clone(m.node.Members), func(member Member) bool {
 		return m.isUnlisted(member.Name) && !m.reaches(member.Name)
 	})
@@ -188,9 +193,10 @@ func (m *Machine) recordMembers(next *Root) {
 	next.assignSlots(&m.root)
 }
 
-// isRemoved reports whether root records the removal of this node (H3). Absence from the members is
-// not enough, because a new node is absent too. Nor is a removed server ID, because the node may
-// have joined under another one before that removal was recorded.
+// isRemoved reports whether root records the removal of this node (H3). A node's server ID changes
+// with its group, but keeps Config.IDPrefix. Absence from the members is not enough, because a new
+// node is absent too. Nor is a removed server ID, because the node may have joined under another
+// one before that removal was recorded.
 func (m *Machine) isRemoved(root *Root) bool {
 	isOwnID := func(id string) bool { return m.cfg.IDPrefix != "" && strings.HasPrefix(id, m.cfg.IDPrefix) }
 	isSelf := func(member Member) bool { return isOwnID(member.ServerID) }

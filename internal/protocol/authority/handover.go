@@ -11,12 +11,13 @@ import (
 )
 
 // handover tracks a planned switch from Raft mode to fallback mode, in which every node serves
-// leases from the shards in the arbiter (section 8).
+// leases from the shards in the arbiter (docs/design/protocol.md, section 8).
 //
-// After a takeover, nothing new is granted for a grace period, because the shards do not have the
-// old leases. A leader that gives up authority itself can do better. It closes its window, which
-// means that it stops serving. It then records fallback mode in the root register, copies its leases
-// to the shards, and ends the grace period at once.
+// After a takeover, the unplanned switch when a leader has stopped, nothing new is granted for a
+// grace period, because the shards do not have the old leases. A leader that gives up authority
+// itself can do better. It closes its window, which means that it stops serving. It then records
+// fallback mode in the root register (the arbiter's record of who may serve), copies its leases to
+// the shards, and ends the grace period at once.
 type handover struct {
 	stage      stage
 	epoch      uint32      // the new fallback epoch; 0 before stageWrite
@@ -35,9 +36,9 @@ const (
 	stageEndGrace              // end the grace period
 )
 
-// Handover starts a handover. The cluster then stays in fallback mode until Unpin, unless this node
-// has called Leave. done is called once, when the grace period has ended or the handover has failed.
-// It must not call the Machine.
+// Handover starts a handover. The cluster is then pinned: it stays in fallback mode until Unpin,
+// unless this node has called Leave. done is called once, when the grace period has ended or the
+// handover has failed. It must not call the Machine.
 func (m *Machine) Handover(now clock.Instant, done func(error)) {
 	if err := m.checkHandover(now); err != nil {
 		done(err)
@@ -80,7 +81,7 @@ func (m *Machine) stepHandover(now clock.Instant) Action {
 	}
 
 	if !m.handoverMayContinue() {
-		m.leader.suspended = false
+		m.leader.suspended = false // undo startDrain
 		m.abortHandover("authority changed during the handover")
 		return nil
 	}
@@ -116,13 +117,16 @@ func (m *Machine) handoverMayContinue() bool {
 		return m.root.Mode == Fallback && m.root.Epoch == h.epoch
 	}
 
-	// If another leader has written the root register since, it may have an open window (S58).
+	// If another leader has written the root register since, it may have an open window (S58). Like
+	// every m.on, this one is always true outside tests.
 	superseded := m.on(rules.HandoverOwner) && m.root.Owner != m.leaderOwner()
 
 	return m.root.Mode == Raft && !superseded
 }
 
-// startDrain closes the window, once this leader is the only one that can have one.
+// startDrain closes the window, once this leader is the only one that can have one. An earlier
+// leader's window ends at most one authority lease, the longest that a window reaches ahead, after
+// this leader's first one opened.
 func (m *Machine) startDrain(now clock.Instant) Action {
 	l := m.leader
 	if !l.hasOpened() {
@@ -165,7 +169,8 @@ func (m *Machine) drained(err error) {
 }
 
 // writeHandover starts the fallback epoch. It also pins the cluster in that mode, or this leader
-// would fail back at once. A leader that is leaving wants the other nodes to do just that (E5).
+// would return to Raft mode at once. A leader that is leaving wants the other nodes to do just that
+// (E5).
 func (m *Machine) writeHandover(now clock.Instant) Action {
 	next := m.root.clone()
 	next.Epoch++
@@ -194,8 +199,8 @@ func (m *Machine) handoverWriteFailed() {
 		return
 	}
 
-	// While the write can still take effect, the window stays closed and this node makes no promises
-	// (S2). A later read or retry resolves the outcome.
+	// While the write can still take effect, the window stays closed and this node promises no
+	// leader to refrain from a takeover (S2). A later read or retry resolves the outcome.
 	if m.takeoverPending() {
 		return
 	}
@@ -205,7 +210,7 @@ func (m *Machine) handoverWriteFailed() {
 }
 
 // installed handles the result of Install. After a failure, the grace period continues as it would
-// after a takeover.
+// after a takeover, and holders can reclaim their leases by presenting them again.
 func (m *Machine) installed(a Install, err error) {
 	h := m.handover
 	if h == nil || h.stage != stageInstall || h.epoch != a.Epoch {

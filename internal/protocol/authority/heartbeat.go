@@ -3,6 +3,7 @@ package authority
 import (
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/internal/protocol/rules"
@@ -10,10 +11,11 @@ import (
 )
 
 // A member that this node cannot reach may be dead, or only on the other side of a partition. The
-// difference decides whether it stays a takeover candidate, and whether a new Raft group may leave
-// it out. The arbiter, the external store that both sides may still reach, settles the question.
-// Each member has a heartbeat register there, which it writes while it is cut off from the others.
-// They read that register, and see whether its version advances (H1).
+// difference decides whether it stays a takeover candidate (a node that may take authority from a
+// stopped leader), and whether a new Raft group may leave it out. The arbiter, the external store
+// that both sides may still reach, settles the question. Each member has a heartbeat register
+// there, which it writes while it is cut off from the others. They read that register, and see
+// whether its version advances (H1).
 //
 // A heartbeat also shows its writer whether the arbiter accepts its writes. A node needs to know
 // that before it offers to lead or tries to take over.
@@ -105,13 +107,15 @@ func (h *ownHeartbeat) finish(now clock.Instant, from arbiter.Version, err error
 	return false
 }
 
-// absentPeer is a member that this node cannot reach. At first it is neither alive nor dead.
+// absentPeer is a member that this node cannot reach. At first it is neither alive nor dead. For
+// example, if its heartbeat reads as versions 7, 8, 8, 8, 8, 8, it is alive from the second read,
+// and dead at the sixth. Any later change makes it alive again.
 type absentPeer struct {
 	heartbeat
 	name      string
 	read      bool          // a read has succeeded, so version and readAt are valid
 	readAt    clock.Instant // start of the last successful read
-	advanced  bool          // the version has changed since the first read
+	advanced  bool          // the version has changed since the first read; see also trackMembership
 	unlisted  bool          // it is ephemeral and not a member, so it has no register
 	unchanged int           // reads since the version last changed
 }
@@ -185,13 +189,15 @@ func (m *Machine) isUnlisted(name string) bool {
 
 // cutOff reports whether a node that could exclude this one may be unable to reach it.
 func (m *Machine) cutOff() bool {
-	// Outside fallback mode, only the owner of the root register drops candidates and members.
+	// Outside fallback mode, only the owner of the root register, the leader that last wrote it,
+	// drops candidates and members.
 	if m.root.Mode != Fallback {
 		return !m.reaches(m.root.Owner.Node)
 	}
 
-	// In fallback mode, any ephemeral node may remove this one. Their link may work in only one
-	// direction, so it is not enough that this node reaches all others.
+	// In fallback mode, where all nodes serve from the arbiter, any ephemeral (diskless) node may
+	// remove this one. Their link may work in only one direction, so it is not enough that this
+	// node reaches all others.
 	if m.root.Ephemeral {
 		return true
 	}
@@ -207,11 +213,15 @@ func (m *Machine) leaderStalled(now clock.Instant) bool {
 		return false
 	}
 
-	return m.unchangedTo.Sub(m.unchangedFrom) >= m.durations.StallTimeout
+	return m.unchangedFor() >= m.durations.StallTimeout
 }
 
+// unchangedFor returns for how long this node's reads have shown the root register to be unchanged.
+func (m *Machine) unchangedFor() time.Duration { return m.unchangedTo.Sub(m.unchangedFrom) }
+
 // leaderMayNeedSuccessor reports whether the leader may have lost the right to serve. The time that
-// its last write gave it is over, and a member is out of reach, so promises cannot extend it.
+// its last write gave it is over, and a member is out of reach, so the leader cannot extend that
+// time by getting everyone's promise not to take over.
 func (m *Machine) leaderMayNeedSuccessor(now clock.Instant) bool {
 	return len(m.absent) > 0 && !now.Before(m.windowsClosed)
 }
@@ -223,7 +233,7 @@ func (m *Machine) CanLead(now clock.Instant) bool {
 	if !m.ArbiterReachable(now) {
 		return false
 	}
-	if !m.on(rules.TransferWritable) {
+	if !m.on(rules.TransferWritable) { // m.on is always true outside tests
 		return true
 	}
 

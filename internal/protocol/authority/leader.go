@@ -15,8 +15,10 @@ import (
 //
 // Winning the election is not enough to serve. The leader also needs an open window: a period in
 // which no other node can take over. It gets one by writing the root register in the arbiter, or
-// from the promises of the takeover candidates; see window.go. This file follows the term, keeps the
-// lease table's epoch in step with the register, and passes leadership on if no window opens.
+// from the takeover candidates, the nodes that may take over, when all of them answer a poll with a
+// promise not to; see window.go. This file follows the term, keeps the lease table's epoch (the
+// upper part of its fencing tokens) in step with the register, and passes leadership on if no
+// window opens.
 type leaderState struct {
 	group   leases.ID
 	term    uint64
@@ -43,7 +45,7 @@ type leaderState struct {
 	lastTransfer clock.Instant     // last attempt to transfer leadership
 	canLead      map[string]uint64 // by node: the poll in which it said that it can lead
 
-	// Failback.
+	// The return from fallback mode to Raft mode. See failback.go.
 	verification  *verification // nil until the first one starts
 	importTask    *task
 	nextHeartbeat clock.Instant // next write of the root register during an import
@@ -65,7 +67,8 @@ func (l *leaderState) lacksWindow() bool { return l.closedSince != 0 }
 func (m *Machine) trackLeadership(now clock.Instant) {
 	node := &m.node
 	if l := m.leader; l != nil {
-		newTerm := m.on(rules.WindowTerm) && l.term != node.Term // a window ends with its term (S7)
+		// A window ends with its term (S7). Like every m.on, this one is always true outside tests.
+		newTerm := m.on(rules.WindowTerm) && l.term != node.Term
 		if !node.Leading || l.group != node.Group || newTerm {
 			m.leader = nil
 			m.abortHandover("leadership lost")
@@ -85,6 +88,7 @@ func (m *Machine) trackLeadership(now clock.Instant) {
 		l.readyAt = now
 	}
 
+	// A closed window counts only while this group should be serving.
 	closed := m.root.authorizes(l.group) && !now.Before(l.until)
 	if !closed {
 		l.closedSince = 0
@@ -122,9 +126,9 @@ func (m *Machine) wantedEpoch() (epoch uint32, reason Reason, ok bool) {
 	switch {
 	case m.node.Epoch > current: // a recovered log has a higher epoch
 		return m.node.Epoch, Bump, true
-	case m.node.Raise > current:
+	case m.node.Raise > current: // an operator asks for a higher one
 		return m.node.Raise, Raised, true
-	case m.node.Bump && current < tokens.MaxEpoch:
+	case m.node.Bump && current < tokens.MaxEpoch: // half of this epoch's tokens are used
 		return current + 1, Bump, true
 	}
 
@@ -134,7 +138,7 @@ func (m *Machine) wantedEpoch() (epoch uint32, reason Reason, ok bool) {
 // raise applies an epoch bump that is in the root register but not yet in the table.
 func (m *Machine) raise(now clock.Instant) Action {
 	if m.node.Epoch < m.root.lastImport() {
-		return nil // the table is missing an import, which a bump would hide
+		return nil // the table lacks the leases from fallback mode, which a bump would hide
 	}
 
 	epoch := m.root.Epoch
@@ -166,6 +170,7 @@ func (m *Machine) transferLeadership(now clock.Instant) Action {
 		return nil
 	}
 
+	// Each attempt at a transfer starts the wait again, and so does catching up in a new term.
 	stalledSince := max(l.closedSince, l.lastTransfer, l.readyAt)
 	if now.Before(stalledSince.Add(m.durations.StallTimeout)) {
 		return nil
@@ -204,12 +209,13 @@ func (m *Machine) Successors(now clock.Instant) []string {
 	return names
 }
 
-// onlyRootWritesFail reports whether this leader can write its heartbeat but not the root register.
+// onlyRootWritesFail reports whether this leader can write its heartbeat, a register of its own in
+// the arbiter, but not the root register.
 func (m *Machine) onlyRootWritesFail(now clock.Instant) bool {
 	if !m.CanLead(now) {
 		return false
 	}
-	if m.rejected {
+	if m.rejected { // its latest write of the root register failed without effect
 		return true
 	}
 
@@ -217,7 +223,8 @@ func (m *Machine) onlyRootWritesFail(now clock.Instant) bool {
 	// counts only while promises can still be expected to open the window.
 	l := m.leader
 	closedForLong := l.lacksWindow() && now.Sub(l.closedSince) >= m.durations.OutageTimeout
-	promisesMayOpen := len(m.absent) == 0 && !closedForLong
+	reachesAll := len(m.absent) == 0
+	promisesMayOpen := reachesAll && !closedForLong
 
 	return l.unconfirmed && promisesMayOpen
 }

@@ -22,8 +22,9 @@ import (
 // node that sees the register unchanged for longer than that takes over by CAS.
 //
 // Two things force the rest. An outage of the arbiter must not stop a healthy cluster, so promises
-// from the other nodes also keep the window open. And a write whose response is lost may take effect
-// at any time until the register changes, so the Machine remembers such writes and allows for them.
+// from the other nodes not to take over also keep the window open. And a write whose response is
+// lost may take effect at any time until the register changes, so the Machine remembers such writes
+// and allows for them.
 //
 // It keeps these invariants:
 //
@@ -70,7 +71,8 @@ type Machine struct {
 	rejected   bool          // the latest write failed without effect, and the register has not changed since
 	unresolved []*Swap       // writes whose responses were lost, and that may still take effect
 
-	// The leader's window, and the ways out of Raft mode.
+	// The leader's window, and the ways out of Raft mode: a planned handover or a takeover. After
+	// either, a survey may copy the leases from the Raft logs to the arbiter's shards.
 	leader        *leaderState  // nil unless this node is the leader
 	promisedUntil clock.Instant // this node has promised not to take over before this time
 	handover      *handover     // nil unless a handover is in progress
@@ -78,14 +80,15 @@ type Machine struct {
 	surveyTask    *task         // nil until the first survey
 	surveyed      uint32        // latest epoch in which this node's survey closed all shards
 
-	// Failback. The first three are an operator's requests that the root register does not show yet.
+	// Failback, the return to Raft mode by importing the shards. The first three are an operator's
+	// requests that the root register does not show yet. A pin keeps the cluster in fallback mode.
 	wantUnpin    bool
 	wantPin      bool
 	wantRetry    *FailbackState // what to record for RequestFailback, or nil
 	failbackFrom clock.Instant  // when the mode last changed or a failback last failed
 	failbackSent clock.Instant  // when this node last tried to start an import
 
-	// The node's Raft group.
+	// The node's Raft group. A rebootstrap replaces one that stays without a leader.
 	leaderlessSince    clock.Instant // start of the wait for a rebootstrap, or notLeaderless
 	pendingGroup       leases.ID     // formed by this node but not yet in the root register; zero if none
 	formedAt           clock.Instant // when this node last formed a group
@@ -94,6 +97,7 @@ type Machine struct {
 	mustRejoin         bool          // the root register has stopped listing this ephemeral node
 	leaving            bool          // see Leave
 
+	// Heartbeats in the arbiter tell dead members from unreachable ones. See heartbeat.go.
 	heartbeat ownHeartbeat
 	absent    absentPeers
 }
@@ -128,12 +132,14 @@ type NodeState struct {
 	Alive      []string  // names of the connected nodes, including this one
 	Now        time.Time // wall time, used only for the history
 
-	// Ceiling is the TTL ceiling that the leader wants, or 0 for no change. It may drop only when
-	// no lease with a longer TTL is held, in flight or still being accepted (W5).
+	// Ceiling is the TTL ceiling (the longest TTL of any lease) that the leader wants, or 0 for no
+	// change. It may drop only when no lease with a longer TTL is held, in flight or still being
+	// accepted (W5).
 	Ceiling time.Duration
 
 	// UnrenewedLeases is true in fallback mode while a shard may hold a lease that has been neither
-	// renewed nor expired since it was installed. Only TTLs of up to Params.MaxAwaitedTTL count.
+	// renewed nor expired since it was copied there from a Raft log. Only TTLs of up to
+	// Params.MaxAwaitedTTL count.
 	UnrenewedLeases bool
 
 	// The remaining fields are set only on the leader.
@@ -185,7 +191,8 @@ func (m *Machine) step(now clock.Instant) Action {
 		return m.bootstrap(now)
 	}
 
-	// Only one write of the root register can be in progress, so the order is also a priority.
+	// Each step returns nil unless it has work to do now. Only one write of the root register can
+	// be in progress, so the order is also a priority.
 	return firstAction(now,
 		m.reconcileGroup,
 		m.maintainWindow,
@@ -285,8 +292,9 @@ func (m *Machine) FallbackEpoch() (epoch uint32, ok bool) {
 	return m.root.Epoch, m.rootErr == nil && m.root.Mode == Fallback
 }
 
-// Ceiling returns the longest TTL that may be granted. The grace period after a takeover lasts only
-// as long as the TTL ceiling in the root register, so this is the lowest that it could find (W5).
+// Ceiling returns the longest TTL that may be granted. After a takeover, nothing new is granted for
+// a grace period, which must outlast every earlier lease. It lasts as long as the TTL ceiling in
+// the root register, so this is the lowest ceiling that a takeover could find (W5).
 func (m *Machine) Ceiling() time.Duration {
 	ceiling := m.root.Ceiling()
 
@@ -298,7 +306,7 @@ func (m *Machine) Ceiling() time.Duration {
 		ceiling = min(ceiling, m.root.Params.MinGrace())
 	}
 
-	// This node's own writes may still lower it too.
+	// This node's own writes may still lower it too, if their CAS is from the current version.
 	if s := m.inflight; s != nil && s.From == m.rootVersion {
 		ceiling = min(ceiling, s.root.Ceiling())
 	}

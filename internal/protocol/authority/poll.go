@@ -12,9 +12,10 @@ import (
 
 // A Raft leader serves only while its window is open: while no node can take over. It normally
 // ensures that by writing the root register in the arbiter. So that an arbiter outage does not stop
-// it, the leader also polls the other nodes. If all takeover candidates and a majority of the voters
-// promise not to take over, the window extends to one authority lease after the start of the poll
-// (W1). promise.go has their side.
+// it, the leader also polls the other nodes. If all takeover candidates (the nodes that the
+// register allows to take over) and a majority of the voters promise not to take over, the window
+// extends to one authority lease (2 s by default) after the start of the poll (W1). promise.go has
+// their side.
 //
 // Each response also says whether the node could write to the arbiter as leader. A poll that is sent
 // mainly to learn that is a probe.
@@ -57,10 +58,12 @@ func (m *Machine) promiseInterval() time.Duration { return m.lease() / 4 }
 // requirePromises adds names to the candidates whose promises are needed. A node can take over as
 // soon as a write adds it, even if the leader never learns of that (S5). For the same reason, only
 // a confirmed write removes any (S75).
+//
+// Here and below, m.on is always true outside tests.
 func (m *Machine) requirePromises(names []string) {
 	l := m.leader
 	if !m.on(rules.CandidatesSent) || l.candidates == nil {
-		return // no poll counts yet
+		return // promises do not count until a confirmed write or inherit has set the candidates
 	}
 
 	if !m.on(rules.CandidatesConfirmed) {
@@ -78,8 +81,9 @@ func (m *Machine) requestPromises(now clock.Instant) Action {
 		return nil
 	}
 
-	// A leader that cannot make its first write, or that is handing over, polls to learn who can lead
-	// (V26). Its Seq stays 0, for which no node promises unless the window is inherited (S3, S4).
+	// A leader that cannot make its first write, or that is handing over to fallback mode, polls to
+	// learn who can lead (V26). Promise.Seq, the version of its last write, then stays 0. No node
+	// promises for that, unless the leader asks for an inherited window (S3, S4); see inherit.
 	unwritten := m.on(rules.CandidatesWritten) && !l.hasWritten()
 	probe := unwritten || m.HandingOver()
 	if probe && !m.probeDue(now) {
@@ -123,11 +127,15 @@ func (m *Machine) probeDue(now clock.Instant) bool {
 
 // inherit prepares a poll for an inherited window: one that a new leader opens without a write in
 // its term (W11). It returns nil if the leader may not have one.
+//
+// A first write would void the delayed writes of earlier leaders, which may add candidates. Without
+// it, the leader needs a promise from every member, each of which checks its own delayed writes
+// against the Inheritance.
 func (m *Machine) inherit(now clock.Instant) *Inheritance {
 	l := m.leader
 	root := &m.root
 	if root.Ephemeral {
-		return nil // their promises count only for a limited time after a write (E1)
+		return nil // diskless members' promises count only for a limited time after a write (E1)
 	}
 	if !m.on(rules.WindowInherited) || m.HandingOver() {
 		return nil
@@ -196,6 +204,8 @@ func (m *Machine) Promised(now clock.Instant, p Promise, name string, promised, 
 		return // a later leader may have been elected (S76)
 	}
 
+	// Each node counts its promise from when it got the request, which was after poll.sent. So a
+	// window that counts from poll.sent, less clock drift, ends before any of the promises.
 	l.nextPoll = l.poll.sent.Add(m.promiseInterval())
 	until := l.poll.sent.Add(leases.SubDrift(m.lease()))
 	m.extend(m.limitPromisedWindow(until), now, ByUnanimity)

@@ -14,7 +14,8 @@ import (
 // promises not to, the leader is just as safe (W1). This file decides whether a node may make that
 // promise. poll.go has the leader's side.
 
-// Promise is a leader's request not to take over for one authority lease plus clock drift (W1).
+// Promise is a leader's request not to take over for one authority lease (2 s by default) plus
+// clock drift (W1). It extends the leader's window, the period in which it may serve.
 type Promise struct {
 	Cluster, Group leases.ID
 	Epoch          uint32
@@ -53,7 +54,7 @@ func (m *Machine) mayPromise(p Promise, follows bool) bool {
 		return false
 	}
 
-	if m.on(rules.PromiseTerm) && !follows {
+	if m.on(rules.PromiseTerm) && !follows { // m.on is always true outside tests
 		return false // the request is not from this node's leader (W1 a)
 	}
 
@@ -62,8 +63,9 @@ func (m *Machine) mayPromise(p Promise, follows bool) bool {
 		return false // the leader's authority has ended (W1 b, S1)
 	}
 
-	// The leader has seen the register reach version seq, so a takeover from an earlier version can
-	// no longer succeed. One from seq or later still could.
+	// The leader has seen the register reach version seq, so a takeover, which is a
+	// compare-and-swap, can no longer succeed from an earlier version. One from seq or later still
+	// could.
 	seq := p.Seq
 	if p.Inherit != nil {
 		seq = p.Inherit.Seq
@@ -71,8 +73,11 @@ func (m *Machine) mayPromise(p Promise, follows bool) bool {
 	if m.on(rules.PromisePendingTakeover) && m.takeoverPending() && m.rootVersion >= seq {
 		return false // this node's takeover may still take effect (W1 c, S2)
 	}
+
+	// Before it restarted, this node may have sent a takeover from any version up to the first that it
+	// has read since. Only a later version rules that out (S3). This also refuses a seq of 0.
 	if m.on(rules.PromiseFirstRead) && seq <= m.firstVersion {
-		return false // this node may have sent a takeover before it restarted (S3)
+		return false
 	}
 
 	return p.Inherit == nil || m.supports(p.Inherit, p.Term)
@@ -85,21 +90,24 @@ func (m *Machine) supports(assumed *Inheritance, term uint64) bool {
 		return false // this node may still write as an earlier leader
 	}
 	if m.rootVersion < assumed.Seq {
-		return true // its writes can no longer succeed
+		return true // this node's writes are from older versions, so they can no longer succeed
 	}
 
 	if m.on(rules.InheritedCandidates) && m.knowsNodeOutside(assumed.Nodes) {
 		return false // the leader does not ask that node, so it could take over (S95)
 	}
 	if m.on(rules.InheritedVoters) && !m.recordsOnly(assumed.Voters) {
-		return false // after a takeover, a survey of other voters' logs could miss a grant (S96)
+		// After a takeover, the leases are collected from the logs of the recorded voters. Other
+		// voters than the leader's could lack a grant (S96).
+		return false
 	}
 
 	return true
 }
 
-// knowsNodeOutside reports whether the root register has a member or takeover candidate that is not
-// among names, or a write by this node may still add such a candidate.
+// knowsNodeOutside reports whether the root register has a member or takeover candidate (a node
+// that may take over) that is not among names, or a write by this node may still add such a
+// candidate.
 func (m *Machine) knowsNodeOutside(names []string) bool {
 	outside := func(name string) bool { return !slices.Contains(names, name) }
 	addsOutsider := func(s *Swap) bool { return slices.ContainsFunc(s.root.Candidates, outside) }

@@ -11,12 +11,15 @@ import (
 
 // In fallback mode, the nodes serve leases from the arbiter, and need a Raft leader only to return
 // to Raft mode. A group that has lost most of its voters for good will never elect one. A
-// rebootstrap replaces it: one node forms a new group, and its failback records that group in the
-// root register. The others then join it (section 7).
+// rebootstrap replaces it: one node forms a new group, and its failback (the return to Raft mode)
+// records that group in the arbiter's root register. The others then join it
+// (docs/design/protocol.md, section 7).
 //
-// The CAS of that failback decides between competing groups, so the conditions here are not needed
-// for safety. They give the old group time to recover, and keep a new group from excluding members
-// that are only partitioned, as their heartbeats in the arbiter show (H2).
+// The compare-and-swap of that failback decides between competing groups, so the conditions here
+// are not needed for safety. They give the old group time to recover, and keep a new group from
+// excluding members that are only partitioned, as their heartbeats in the arbiter show (H2).
+// Machine.absent holds the members that this node cannot reach. Each is alive, dead, or not known
+// to be either.
 
 // leaderless reports whether the cluster is in fallback mode and its Raft group has no leader.
 func (m *Machine) leaderless() bool { return m.root.Mode == Fallback && !m.node.HasLeader }
@@ -31,10 +34,12 @@ func (m *Machine) trackLeaderless(now clock.Instant) {
 		return
 	}
 
-	// Time in a partition does not count, so that the group can elect a leader when it heals.
+	// Time in a partition does not count, so that the group can elect a leader when it heals. Like
+	// every m.on, this one is always true outside tests.
 	partitioned := m.on(rules.RebootstrapWaits) && slices.ContainsFunc(m.absent, (*absentPeer).alive)
 
-	// Ephemeral members take short turns, which would otherwise all be over when an obstacle ends.
+	// Ephemeral (diskless) members take short turns in groupAbandoned, which would otherwise all be
+	// over when an obstacle ends.
 	blocked := m.root.Ephemeral && m.rebootstrapObstacle() != ""
 
 	if partitioned || blocked {
@@ -42,11 +47,13 @@ func (m *Machine) trackLeaderless(now clock.Instant) {
 		return
 	}
 
-	m.leaderlessSince = min(m.leaderlessSince, now) // this replaces notLeaderless
+	// Start the wait, unless it is running. notLeaderless is later than every instant.
+	m.leaderlessSince = min(m.leaderlessSince, now)
 }
 
 // groupAbandoned reports whether the group has been leaderless long enough for this node to replace
-// it. Live nodes take turns in name order, because the first may not reach the arbiter.
+// it. Live nodes take turns in name order, because the first may not reach the arbiter. The first
+// waits for one turn, the second for two, and so on.
 func (m *Machine) groupAbandoned(now clock.Instant) bool {
 	if !m.leaderless() {
 		return false
@@ -92,6 +99,8 @@ func (m *Machine) rebootstrap() Action {
 // rebootstrapObstacle tells an operator why this node may not form a group, timing aside. It returns
 // "" if the node may.
 func (m *Machine) rebootstrapObstacle() string {
+	// A new group is of use only for a failback, which an operator's pin forbids. It must also wait
+	// for the grace period, in which the leases from Raft mode reach the arbiter.
 	root := &m.root
 	switch {
 	case root.Pinned:
@@ -112,7 +121,8 @@ func (m *Machine) rebootstrapObstacle() string {
 		return "checking the heartbeats of unreachable members: " + strings.Join(notDead, ", ")
 	}
 
-	// A fixed member needs a second node, unless it was the only takeover candidate anyway.
+	// A fixed member needs a second node, unless it was the only node that was allowed to take over
+	// anyway.
 	alone := len(m.node.Alive) < 2
 	onlyCandidate := slices.Equal(root.Candidates, []string{m.cfg.Name})
 	if alone && !onlyCandidate && !root.Ephemeral {

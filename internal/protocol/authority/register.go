@@ -27,13 +27,16 @@ import (
 func (m *Machine) read(now clock.Instant) Action {
 	due := m.nextRead
 
-	// A takeover needs a read that starts at or after takeoverAt (T2). If the next poll would not be
-	// over by then, it would delay the takeover by a round trip, so it moves to that time. If that
-	// read fails, regular polling resumes.
+	// To take over from a silent leader, this node must know that the leader's window, the period
+	// in which its last write lets it serve, has closed. That needs a read that starts at or after
+	// takeoverAt and finds the register unchanged (T2). If the next poll would not be over by then,
+	// it would delay the takeover by a round trip, so it moves to that time. If that read fails,
+	// regular polling resumes.
 	if m.known && m.mayTakeOver(now) {
 		takeoverAt := m.windowsClosed.Add(m.takeoverDelay())
 		pollEnd := max(due, now).Add(m.readTime)
-		if m.readStart.Before(takeoverAt) && takeoverAt.Before(pollEnd) {
+		needsRead := m.readStart.Before(takeoverAt)
+		if needsRead && takeoverAt.Before(pollEnd) {
 			due = takeoverAt
 		}
 	}
@@ -54,12 +57,14 @@ const readsPerImport = 16
 // readInterval returns the time between reads of the root register. It is shorter while clients are
 // waiting for a change that is likely to come at any moment.
 func (m *Machine) readInterval(now clock.Instant) time.Duration {
-	// Grants resume when this node sees that a survey has ended the grace period.
+	// After a takeover, grants resume when this node sees that a survey, which copies the leases
+	// from the Raft logs to the arbiter, has ended the grace period.
 	if m.surveyable() && now.Sub(m.epochFrom) < m.durations.SurveyPeriod {
 		return m.durations.SurveyReadInterval
 	}
 
-	// Renewals resume when this node sees the import end.
+	// Renewals stop while a leader imports the leases back into Raft, and resume when this node
+	// sees the import end.
 	if m.root.Failback.Started {
 		return min(m.durations.RootReadInterval, timing.ImportLimit/readsPerImport)
 	}
@@ -92,7 +97,8 @@ func (m *Machine) observe(sent, now clock.Instant, reg arbiter.Register) {
 	// An earlier version is merely stale if the request started before the later one was seen.
 	// Otherwise the arbiter has lost a write.
 	if m.known && reg.Version < m.rootVersion {
-		if sent >= m.unchangedFrom {
+		sentAfterLaterSeen := sent >= m.unchangedFrom
+		if sentAfterLaterSeen {
 			m.rootErr = fmt.Errorf("%w: it was rolled back to version %d from version %d",
 				ErrForeign, reg.Version, m.rootVersion)
 		}
@@ -177,13 +183,15 @@ func (m *Machine) setRoot(now clock.Instant, version arbiter.Version, root Root,
 		m.cfg.Cluster = root.Cluster
 	}
 
-	// The write may have opened a window, so the wait for a takeover starts again.
+	// The write may have opened a window, so the wait for a takeover starts again. Its writer
+	// counts one authority lease from before it sent the write, so a wait from now ends later.
 	m.changedAfter = m.unchangedTo
 	m.unchangedFrom = now
 	m.unchangedTo = now
 	m.windowsClosed = now.Add(leases.AddDrift(m.lease()))
 
-	// It also shows that the arbiter accepts writes.
+	// It also shows that the arbiter accepts writes, so this node's earlier failures no longer
+	// count.
 	m.heartbeat.lostWrites = 0
 	m.rejected = false
 
@@ -288,7 +296,8 @@ func (m *Machine) writeFailed(s *Swap, now clock.Instant, err error) {
 		m.observe(s.sent, now, conflict.Found)
 
 	case isUnknown && unknown.Found.Version > s.From+1:
-		// The outcome stays unknown, but the write can no longer take effect.
+		// The register is past the version that this write would have made, so its nonce tells
+		// nothing. The outcome stays unknown, but the write can no longer take effect.
 		m.observe(s.sent, now, unknown.Found)
 
 	case errors.Is(err, arbiter.ErrUnknown):
@@ -297,7 +306,7 @@ func (m *Machine) writeFailed(s *Swap, now clock.Instant, err error) {
 		m.nextRead = now
 		m.nextTry = now.Add(m.durations.UnknownRetryDelay)
 
-	default:
+	default: // the write had no effect, and never will
 		m.rejected = true
 		m.nextTry = now.Add(m.durations.RetryDelay)
 	}
@@ -319,7 +328,8 @@ func (m *Machine) addUnresolved(s *Swap) {
 }
 
 // repeats reports whether two writes agree in everything that matters while they are unresolved.
-// That includes the TTL ceiling (W5), the voter record (A4) and the takeover candidates (W11).
+// That includes the fields for which the Machine must allow for every value that the register may
+// get: the longest TTL (W5), the Raft voters (A4) and the nodes that may take over (W11).
 func (s *Swap) repeats(earlier *Swap) bool {
 	return earlier.purpose == s.purpose &&
 		earlier.From == s.From &&
@@ -344,6 +354,7 @@ func (m *Machine) resolve(reg arbiter.Register, now clock.Instant) {
 	}
 
 	for _, s := range m.unresolved {
+		// m.on is always true outside tests.
 		recognizable := m.on(rules.RecognizeWrite) || s.purpose == forBootstrap
 		if recognizable && s.produced(reg) {
 			m.writeSucceeded(s, now)

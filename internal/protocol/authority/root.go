@@ -18,14 +18,18 @@ import (
 
 // The root register is the one value in the arbiter, an external store with compare-and-swap, that
 // says who may grant leases. Every node polls it, and every change of authority is a write of it.
-// This file defines its contents and their encoding. The package comment explains the terms.
+// This file defines its contents and their encoding.
+//
+// Normally the Raft leader grants leases. If it stops, a takeover starts fallback mode, in which
+// every node serves from further registers, the shards. A handover is the planned form of that, and
+// a failback is the way back. Labels such as W6 are rules in docs/design/protocol.md.
 
 // Mode determines which nodes may serve leases.
 type Mode string
 
 // The modes of the root register.
 const (
-	Raft      Mode = "raft"      // the leader serves while its window is open
+	Raft      Mode = "raft"      // the leader serves while it knows that no node can take over
 	Fallback  Mode = "fallback"  // every node serves from the shards
 	Importing Mode = "importing" // no node serves while the leader imports the shards
 )
@@ -62,7 +66,8 @@ type Root struct {
 	History  []Transition  `json:"history"`          // recent transitions, oldest first
 	Failback FailbackState `json:"failback,omitzero"`
 
-	// Ephemeral is set by the bootstrap, and never changes (section 7b).
+	// Ephemeral means that the members have no disk, and a new name at every start. It is set by
+	// the bootstrap, and never changes.
 	Ephemeral bool `json:"ephemeral,omitempty"`
 
 	// Level is the feature level of the cluster. It never falls.
@@ -71,12 +76,14 @@ type Root struct {
 	// Removed holds the server IDs of the members that were removed last, oldest first (H3).
 	Removed []string `json:"removed,omitempty"`
 
-	// RunsLost is the epoch of the last recovery, which may have lost run records, or 0 (O5).
+	// RunsLost is the epoch of the last recovery, which may have lost the records of which jobs
+	// have run, or 0 (O5).
 	RunsLost uint32 `json:"runs_lost,omitempty"`
 	// RecoveredAtMs is the time of that recovery by the operator's clock, in Unix milliseconds.
 	RecoveredAtMs int64 `json:"recovered_at_ms,omitempty"`
 
-	// ProofKey signs the proofs that come with grants. It is secret, so only Encode writes it.
+	// ProofKey signs the proofs that come with grants, by which a holder later shows that it was
+	// granted a lease. It is secret, so only Encode writes it.
 	ProofKey proof.Key `json:"-"`
 }
 
@@ -128,7 +135,8 @@ func NewParams(lease, minGrace time.Duration, shards leases.Shards) Params {
 	}
 }
 
-// Lease returns the duration of the authority lease.
+// Lease returns the duration of the authority lease: how long a write of the root register lets the
+// leader serve.
 func (p Params) Lease() time.Duration { return time.Duration(p.LeaseMs) * time.Millisecond }
 
 // MinGrace returns the minimum grace period, which is the lower limit of the TTL ceiling.

@@ -8,15 +8,17 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// After a takeover, the arbiter does not know the leases that the Raft leader granted. So nothing new
-// is granted during a grace period, which is as long as the longest TTL. A survey ends it early: a
-// node reads the Raft logs of enough voters to overlap every majority, and copies the leases that it
-// finds to the arbiter (section 5a).
+// A takeover moves authority from a silent Raft leader to the arbiter, an external store, which
+// does not know the leases that the leader granted. So nothing new is granted during a grace
+// period, which is as long as the longest TTL. A survey ends it early: a node reads the Raft logs
+// of enough voters to overlap every majority, and copies the leases that it finds to the arbiter
+// (docs/design/protocol.md, section 5a).
 //
 // That works only if the node asks the right voters, and no grant is acknowledged behind its back.
-// The leader therefore keeps a voter record in the root register, and acknowledges an op only if a
-// survey by any record that the register may hold would find it. An empty record allows no survey.
-// The first half of this file is the leader's part, and the second decides when a node surveys.
+// The leader therefore keeps a voter record, the list of its voters, in the arbiter's root
+// register, and acknowledges an op only if a survey by any record that the register may hold would
+// find it. An empty record allows no survey. The first half of this file is the leader's part, and
+// the second decides when a node surveys.
 
 // Voters describes the latest configuration in a leader's log. The driver must read it under the
 // lock that guards the Machine. Otherwise the Machine could record voters that are older than an op
@@ -29,7 +31,7 @@ type Voters struct {
 // stableIDs returns the voters' IDs if a majority of them stores every committed entry, and nil
 // otherwise.
 func (m *Machine) stableIDs(voters Voters) []string {
-	if m.on(rules.VotersStable) && !voters.Stable {
+	if m.on(rules.VotersStable) && !voters.Stable { // m.on is always true outside tests
 		return nil
 	}
 
@@ -63,12 +65,18 @@ func (m *Machine) MayChangeVoters() bool {
 		return false // an earlier leader's write may still record the current voters (S96)
 	}
 
-	return !m.on(rules.VotersCleared) || m.recordsOnly(nil)
+	var noVoters []string
+
+	return !m.on(rules.VotersCleared) || m.recordsOnly(noVoters)
 }
 
 // MayAcknowledge reports whether any survey will find the ops that have committed so far (A1, A4).
-// opened is the value of Opened(term) when they were proposed. Unlike Window, it stays true while a
-// handover waits for those ops.
+// That needs the leader's window, the period in which no takeover is possible, to be open: any
+// survey then starts after the ops have committed.
+//
+// opened is the value of Opened(term) when they were proposed. Unlike Window, MayAcknowledge
+// ignores that a handover, the planned move to the arbiter, has suspended service to wait for those
+// ops.
 func (m *Machine) MayAcknowledge(now clock.Instant, term uint64, opened clock.Instant, voters Voters) bool {
 	l := m.leader
 	open := l != nil && l.term == term && now.Before(l.until)
@@ -124,7 +132,7 @@ func (m *Machine) startSurvey(now clock.Instant, root *Root) Action {
 
 // surveyDelay returns how long after the start of the epoch this node surveys. Concurrent surveys
 // are safe but load the arbiter. So the owner, which started the epoch, goes first, and the others
-// follow in name order.
+// follow in name order. By default, they start 1.7 s, 3.4 s, and so on after a takeover.
 func (m *Machine) surveyDelay() time.Duration {
 	owner := m.root.Owner
 	if owner.Node == m.cfg.Name {

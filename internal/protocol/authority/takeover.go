@@ -13,16 +13,21 @@ import (
 )
 
 // A takeover moves authority from a Raft leader that has stopped to fallback mode, in which every
-// node serves leases from the arbiter (section 5). The leader may in fact still be running, so a
-// node must be sure that its window, the period in which it may serve, has closed:
+// node serves leases from the arbiter, an external store (docs/design/protocol.md, section 5). The
+// leader may in fact still be running, so a node must be sure that its window, the period in which
+// it may serve, has closed:
 //
 //   - The node's own promise not to take over has expired (T1).
 //   - The root register, which the leader writes to extend its window, has been unchanged for one
 //     authority lease (T2).
 //   - The node's CAS from that version succeeds (T3).
 //
-// Most other conditions here only avoid a takeover that is needless or would do harm. A grace period
-// follows, in which nothing new is granted, because the arbiter does not know the old leases yet.
+// Most other conditions here only avoid a takeover that is needless or would do harm. A grace
+// period follows, in which nothing new is granted, because the arbiter does not know the old leases
+// yet.
+//
+// The takeover candidates are the nodes that the root register allows to take over. A leader that
+// cannot write the register extends its window by getting a promise from each of them.
 
 // takeOver enters fallback mode once the root register has been unchanged long enough (T1 to T3).
 func (m *Machine) takeOver(now clock.Instant) Action {
@@ -31,6 +36,10 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 	}
 
 	delay := m.takeoverDelay()
+
+	// windowsClosed is one authority lease plus clock drift after this node first saw the current
+	// version, and unchangedTo is the start of the latest read that still found it. Here and below,
+	// m.on is always true outside tests.
 	if m.on(rules.TakeoverWait) && m.unchangedTo.Before(m.windowsClosed.Add(delay)) {
 		return nil // the leader's window may still be open (T2)
 	}
@@ -38,6 +47,7 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 		return nil // this node promised the leader to wait (T1)
 	}
 
+	// Lost writes of this node's heartbeat register suggest that the takeover would be lost too.
 	writesMayHang := m.heartbeat.lostWrites >= hangingAfter || !m.ArbiterReachable(now)
 	if m.on(rules.TakeoverWritable) && writesMayHang && m.root.Mode == Raft && !m.Forcing() {
 		return nil // a takeover with an unknown outcome would block this node's promises (V30)
@@ -48,7 +58,9 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 	if m.Forcing() {
 		reason = Forced
 		if m.on(rules.SurveyForced) {
-			next.Voters = nil // a window may still be open, so a survey could miss a grant (A3)
+			// A window may still be open, so a survey, which collects the leases from these voters'
+			// logs to end the grace period early, could miss a grant (A3).
+			next.Voters = nil
 		}
 	}
 	next.recordTransition(m.cfg.Name, reason, m.node.Now)
@@ -56,8 +68,8 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 	return m.write(now, forTakeover, next)
 }
 
-// fallbackRoot returns the root register of the next fallback epoch. If that ends an import, it
-// records a failed failback with the given cause.
+// fallbackRoot returns the root register of the next fallback epoch. If that ends an import, the
+// copying of the leases back into Raft, it records that failure with the given cause.
 func (m *Machine) fallbackRoot(cause error) Root {
 	next := m.root.clone()
 	next.Epoch++
@@ -148,8 +160,9 @@ func (m *Machine) leaderUnstable(now clock.Instant) bool {
 
 // takeoverDelay returns how much longer than T1 and T2 require a takeover waits.
 func (m *Machine) takeoverDelay() time.Duration {
-	// An ephemeral node that is no candidate waits until the others' promises can no longer keep a
-	// window open. Only this delay is needed for safety (E2).
+	// An ephemeral (diskless) node that is no candidate waits until the others' promises can no
+	// longer keep a window open. T2 already covers one authority lease of that. Only this delay is
+	// needed for safety (E2).
 	if m.awaitsPromiseLimit() && m.on(rules.TakeoverLimitWait) {
 		return leases.AddDrift(m.root.Params.PromiseLimit()) - leases.AddDrift(m.lease())
 	}
@@ -167,7 +180,7 @@ func (m *Machine) takeoverDelay() time.Duration {
 // AwaitsTakeover reports whether this node will take over from the leader unless the root register
 // changes.
 func (m *Machine) AwaitsTakeover(now clock.Instant) bool {
-	missedWrite := m.root.Mode == Raft && m.unchangedTo.Sub(m.unchangedFrom) > m.durations.RootWriteInterval
+	missedWrite := m.root.Mode == Raft && m.unchangedFor() > m.durations.RootWriteInterval
 	leaderLost := missedWrite && m.quorumLost() && m.ArbiterReachable(now)
 	leaderSilent := leaderLost || m.leaderStalled(now)
 
@@ -251,7 +264,8 @@ func (m *Machine) GraceRemaining(now clock.Instant) time.Duration {
 }
 
 // graceEnd returns when this node may end the grace period, or 0 if there is none. By then, every
-// lease from before the takeover has been reclaimed or has expired.
+// lease from before the takeover has expired, or its holder has reclaimed it by presenting it
+// again.
 func (m *Machine) graceEnd() clock.Instant {
 	if !m.root.inGrace() {
 		return 0

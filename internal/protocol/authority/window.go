@@ -10,12 +10,15 @@ import (
 )
 
 // A Raft leader grants and renews leases only while its window is open: while it knows that no node
-// can take over and serve from the arbiter instead (W1). A takeover waits until the root register in
-// the arbiter has been unchanged for one authority lease. So each write of that register opens the
-// window for that long, counted from when the write was sent and shortened for clock drift.
+// can take over and serve from the arbiter instead (W1). A takeover waits until the root register
+// in the arbiter has been unchanged for one authority lease (2 s by default). So each write of that
+// register opens the window for that long, counted from when the write was sent and shortened for
+// clock drift.
 //
-// This file has the window and those writes, which also publish the leader's changes to the members,
-// the TTL ceiling and the epoch. poll.go extends the same window by promises.
+// This file has the window and those writes, which also publish the leader's changes to the
+// members, the TTL ceiling (the longest TTL of any lease) and the epoch (the upper part of every
+// fencing token). poll.go extends the same window by promises not to take over, from all takeover
+// candidates: the nodes that the register allows to do so.
 
 // WindowSource identifies what last extended a window.
 type WindowSource string
@@ -33,7 +36,7 @@ func (m *Machine) Window(now clock.Instant, term uint64) (remaining time.Duratio
 	if l == nil || l.suspended || !l.hasOpened() || !now.Before(l.until) {
 		return 0, ""
 	}
-	if m.on(rules.WindowTerm) && l.term != term {
+	if m.on(rules.WindowTerm) && l.term != term { // m.on is always true outside tests
 		return 0, "" // another leader may have served between the terms (S7)
 	}
 
@@ -111,7 +114,8 @@ func (m *Machine) maintainWindow(now clock.Instant) Action {
 		return nil
 	}
 
-	// A handover has its own write to make. The leader only looks for a successor, in case it stalls.
+	// A handover, the planned move to serving from the arbiter, has its own write to make. The
+	// leader only looks for a successor, in case it stalls.
 	if m.HandingOver() {
 		return firstAction(now, m.requestPromises, m.transferLeadership)
 	}
@@ -158,17 +162,19 @@ func (m *Machine) nextRoot() (_ Root, urgent bool) {
 		next.Candidates = candidates
 	}
 
-	// An unresolved write with other voters counts as a change, because only a new write voids it.
+	// After a takeover, the leases are collected from the logs of the recorded voters. A write with
+	// other voters whose response was lost counts as a change, because only a new write voids it.
 	next.Voters = m.voterRecord()
 	votersChanged := !slices.Equal(next.Voters, root.Voters) || !m.recordsOnly(next.Voters)
 
-	// A new ephemeral member is not ready until it is listed.
+	// A new ephemeral (diskless) member is not ready until it is listed.
 	m.recordMembers(&next)
 	ephemeralChanged := root.Ephemeral && !slices.Equal(next.Members, root.Members)
 	membersChanged := ephemeralChanged || !slices.Equal(next.Removed, root.Removed)
 
 	// A grant is waiting for a higher TTL ceiling. A lower one, after the long leases have ended,
-	// only shortens the next grace period (V8).
+	// only shortens the pause in grants after the next takeover (V8). A ceiling of 0 asks for no
+	// change.
 	ceiling := m.node.Ceiling
 	ceilingRaised := ceiling > root.Ceiling()
 	ceilingLowered := m.on(rules.CeilingFollows) && 0 < ceiling && ceiling < root.Ceiling()
@@ -189,7 +195,8 @@ func (m *Machine) nextRoot() (_ Root, urgent bool) {
 }
 
 // writeDue returns when the leader renews its window by a write. Promises cost no store request, so
-// it writes early only if they have not extended the window.
+// it writes early only if they have not extended the window. By default, it writes every 1.25 s, or
+// as soon as only 1.2 s of the window is left.
 func (m *Machine) writeDue() clock.Instant {
 	reserve := 3 * m.lease() / 5 // for the write, which may be slow
 
@@ -208,8 +215,8 @@ func (m *Machine) windowWritten(s *Swap, now clock.Instant) {
 	l.lastWriteSent = s.sent
 	l.unconfirmed = false
 
-	// Candidates that this write dropped can no longer take over. But if a read confirmed it, the
-	// next write may already be adding others.
+	// Candidates that this write dropped can no longer take over. But if its response was lost and
+	// a later read confirmed it, the next write may already be adding others.
 	l.candidates = setOf(s.root.Candidates)
 	if next := m.inflight; next != nil && next.purpose == forWindow {
 		m.requirePromises(next.root.Candidates)
