@@ -19,35 +19,38 @@ import (
 
 // This file does the I/O for the steps that change every shard when the cluster changes its mode.
 // InstallAll copies Raft's leases into the shards at the start of fallback mode. VerifyAll and
-// SealAll prepare the return to Raft. Each runs one Rewrite per shard, a limited number at a time.
+// SealAll prepare the return to Raft. Each runs one Rewrite, a read-modify-write of a register in
+// the arbiter, per shard, a limited number at a time. Throughout, epoch is the epoch that the
+// caller acts in, and raftEpoch is the last one in which Raft served.
 
 const (
 	// maxConcurrentShards limits how many shards are sealed or read at once.
 	maxConcurrentShards = 32
 
-	// Installs compete with renewals and reclaims, so their limits are lower. That of a standby is
-	// the lowest: if the arbiter is slow, all other nodes start an install before the first node's
-	// has finished.
+	// Installs compete with the holders, who renew their leases or restore them with reclaims, so
+	// their limits are lower. That of a standby, a node that installs in case the first one fails,
+	// is the lowest: if the arbiter is slow, all other nodes start an install before the first
+	// node's has finished.
 	maxConcurrentInstalls = 16
 	maxStandbyInstalls    = 4
 
 	// For yieldPeriod after its start, an install leaves a slow arbiter to the holders, whose first
 	// renewals are overdue. A worker then pauses for yieldFactor times as long as its last shard took
-	// beyond slowInstall.
+	// beyond slowInstall. After a shard that took 900 ms, it pauses for 4 × 250 ms.
 	yieldPeriod = 10 * time.Second
 	yieldFactor = 4
 	// slowInstall allows for four round trips of 150 ms to a replicated arbiter: one to read, one to
 	// repair a store that is behind, and two to write.
 	slowInstall = 650 * time.Millisecond
 
-	// verifyTries is two, because one slow moment or a set of new connections is no reason to refuse
-	// a failback.
+	// verifyTries is two, because one slow moment or a set of new connections is no reason to
+	// refuse the return to Raft.
 	verifyTries = 2
 )
 
-// SealAll seals every shard at epoch (see NewSeal) and returns the leases to import, sorted by
-// name. It is idempotent and retries until ctx is done. If progress is not nil, it is called after
-// each shard, possibly concurrently.
+// SealAll seals every shard at epoch, so that no node can change it any more (see NewSeal). It
+// returns the leases to import into Raft, sorted by name. It is idempotent and retries until ctx is
+// done. If progress is not nil, it is called after each shard, possibly concurrently.
 //
 // It returns the errors of Rewrite.Result, or one matching leases.ErrUnavailable if ctx is done.
 func SealAll(
@@ -142,6 +145,7 @@ func (c *Config) writeFiller(ctx context.Context, shard uint32, held []*leases.L
 			return nil
 		}
 
+		// The limit of the wait does not grow, because the whole try has little time.
 		retryAt := c.Clock.Now().Add(jitter(arbiter.NewNonce(), failureBackoff(2)))
 		if clock.Wait(ctx, c.Clock, retryAt) != nil {
 			return err
@@ -159,9 +163,9 @@ func (c *Config) tryWriteFiller(ctx context.Context, shard uint32, size int) err
 	return c.swap(ctx, shard, Swap{From: reg.Version, Write: write})
 }
 
-// InstallAll copies the held leases to their shards and closes every shard (see NewInstall).
-// Retries and errors are as for SealAll. Only new grants wait for an install, and renewals do not.
-// So it leaves a slow arbiter to the renewals at first (V19).
+// InstallAll copies the held leases to their shards and closes every shard to further reclaims (see
+// NewInstall). Retries and errors are as for SealAll. Only new grants wait for an install, and
+// renewals do not. So it leaves a slow arbiter to the renewals at first (V19).
 func InstallAll(ctx context.Context, cfg Config, epoch, raftEpoch uint32, held []*leases.Lease) error {
 	cfg = cfg.withDefaults()
 	byShard := make([][]*leases.Lease, cfg.Shards.Count)

@@ -16,7 +16,14 @@ import (
 //
 // The grace period follows a takeover from Raft. Valid leases may then be missing from the shard
 // until their holders reclaim them, so no lease is granted, and a missing one does not count as
-// ended. A shard that accepts no more reclaims is called closed.
+// ended. A shard that accepts no more reclaims is called closed. The end of the period (GraceDone)
+// applies to the whole cluster, while each shard closes separately: with its first new grant, or
+// earlier if all of Raft's leases have been copied into it.
+//
+// An op that changes nothing needs no write, but its result may come from a stale cache. So it
+// waits for a read that starts after its arrival. To tell which do, the Shard numbers its reads and
+// writes, called actions. confirmedBy is the number of the last one that showed the cache to be
+// current.
 
 // batch expires overdue leases, applies as many queued ops as fit in one write, and starts and
 // returns that write. If nothing changed, it responds to the ops whose results are confirmed and
@@ -70,15 +77,16 @@ func (s *Shard) swap(count int, t *table.Table, data []byte) Action {
 // respondConfirmed responds to those of the first count ops that arrived before the last read
 // started. The ops must have changed nothing.
 func (s *Shard) respondConfirmed(count int) {
-	// A read from the grace period does not count once the period has ended, because a lease that
-	// was missing may have been reclaimed since (S56).
-	if s.rules.On(rules.ReadAfterGrace) && s.confirmedBy <= s.lastGraceAction {
+	// A read from the grace period counts while the period lasts, but not once it has ended,
+	// because a lease that was missing may have been reclaimed since (S56). The ops then wait for
+	// another read. (rules.On is always true outside tests.)
+	if s.rules.On(rules.ReadAfterGrace) && s.confirmedTooEarly() {
 		return
 	}
 
 	var confirmed, left []*request
 	for i, req := range s.queue {
-		if i < count && req.arrivedAfter < s.confirmedBy {
+		if i < count && req.arrivedBefore(s.confirmedBy) {
 			confirmed = append(confirmed, req)
 		} else {
 			left = append(left, req)
@@ -118,7 +126,8 @@ func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.R
 			return table.Result{}, err
 		}
 	case table.KindTransfer:
-		// If the successor cannot be granted the lease, only release it (W8, S49).
+		// A transfer releases a lease and grants its name to a chosen waiter, the successor. If
+		// that grant is not allowed, only release the lease (W8, S49).
 		if !s.mayGrantSuccessor(t, op) {
 			op = table.Op{Kind: table.KindRelease, Name: op.Name, Session: op.Session, Token: op.Token}
 		}
@@ -131,8 +140,9 @@ func (s *Shard) applyOp(t *table.Table, op table.Op, now clock.Instant) (table.R
 	}
 
 	// The op's lease is missing, but that is not final if a reclaim could still restore it. A
-	// reclaim needs a free name, or replaces a lease with a lower token. A withdrawal names its
-	// lease by attempt, so there is no token to compare.
+	// reclaim needs a free name, or replaces a lease with a lower token. A withdrawal, which
+	// cancels an acquire whose outcome the client never learned, names only that acquire, so there
+	// is no token to compare.
 	mayBeRestored := !held || op.Kind == table.KindWithdraw || current.Token < op.Token
 	if mayBeRestored {
 		return result, s.graceError(now)
@@ -155,20 +165,25 @@ func (s *Shard) mayGrantSuccessor(t *table.Table, op table.Op) bool {
 }
 
 // checkGrant returns an error if an acquire or a delegation must not reach the table. A delegation
-// is the lease that a member takes on a domain of names. If it has a token, it replaces the
-// delegation with that token.
+// is the lease that a member takes on a domain of names, such as "@jobs", in order to serve them
+// itself. If its op has a token, it is a replacement: it ends the delegation with that token and
+// grants a new one in the same step, which moves the domain to another member.
 func (s *Shard) checkGrant(t *table.Table, op table.Op, now clock.Instant) error {
 	replaces := op.Kind == table.KindDelegate && op.Token != 0
 
 	// If the name is held, the table rejects the op or recognizes a retry, and grants nothing new.
-	// The exception is a replacement by another session.
+	// Such an op needs no check, and a retry must get its lease even if a new grant would fail. The
+	// exception is a replacement of another session's delegation, which does grant. The table never
+	// lets a session replace its own.
 	if current, held := t.Get(op.Name); held {
 		if !replaces || current.Session == op.Session {
 			return nil
 		}
 	}
 
-	// A replacement is a new grant too (D5).
+	// In the grace period, a name that looks free may still have a holder. A replacement must wait
+	// too, because like any grant it would close the shard to reclaims (D5). So newGrant is always
+	// true outside tests.
 	newGrant := !replaces || s.rules.On(rules.ReplaceInGrace)
 	if newGrant && s.inGrace() {
 		return s.graceError(now)
@@ -183,7 +198,8 @@ func (s *Shard) checkGrant(t *table.Table, op table.Op, now clock.Instant) error
 	return nil
 }
 
-// reclaimable reports whether op's lease may still be reclaimed if it is missing.
+// reclaimable reports whether op's lease may still be reclaimed if it is missing. That needs a
+// grace period in progress, a shard that is not closed, and a token from before this epoch.
 func (s *Shard) reclaimable(op table.Op) bool {
 	return !s.cfg.GraceDone && !s.view.Closed && op.Token.Epoch() < s.cfg.Epoch
 }
@@ -195,7 +211,9 @@ func (s *Shard) reclaim(t *table.Table, op table.Op, now clock.Instant) (table.R
 	}
 
 	// All valid leases fit in the shard, so reclaims normally ignore quotas. If it is overfull, a
-	// client may be reclaiming ended leases with their old proofs. That must not keep others out.
+	// client may be reclaiming ended leases, which is possible because the signed proof of a grant
+	// outlives its lease. That must not keep others out. s.shards.Bytes is the limit for grants,
+	// and is well below the register's size, arbiter.MaxData.
 	if _, held := t.Get(op.Name); !held && t.Fill()[0] > s.shards.Bytes {
 		if err := op.CheckQuota(s.shards, t.Costs()); err != nil {
 			return table.Result{}, err

@@ -26,7 +26,8 @@ const (
 	// minProbeLeases is the number of leases below which the load is too low to measure.
 	minProbeLeases = 32
 
-	// capacityMargin leaves room for the root register, grants and retries.
+	// capacityMargin leaves room for grants, retries and the register that records the cluster's
+	// mode.
 	capacityMargin = 1.25
 
 	// probeDuration is the length of one measurement.
@@ -171,7 +172,7 @@ func (p *capacityProbe) work(ctx context.Context, register uint32) error {
 		return err
 	}
 
-	reads, writes := 1.0, 0.0
+	reads, writes := 1.0, 0.0 // this worker's requests, starting with the read above
 	for {
 		served := p.served.Add(1)
 		if served >= p.needed {
@@ -185,7 +186,8 @@ func (p *capacityProbe) work(ctx context.Context, register uint32) error {
 
 		// Keep the ratio of reads to writes at that of the expected load.
 		sent = p.cfg.Clock.Now()
-		if reads*p.load.writes < writes*p.load.reads {
+		tooFewReads := reads*p.load.writes < writes*p.load.reads // compares the ratios without dividing
+		if tooFewReads {
 			reg, err = p.cfg.load(ctx, register)
 			reads++
 		} else {

@@ -53,6 +53,7 @@ func (u *usualLatency) add(took time.Duration, now clock.Instant) time.Duration 
 	copy(u.last[1:], u.last[:])
 	u.last[0] = took
 
+	// A response that is over half as slow keeps slowest from being forgotten.
 	if !now.Before(u.slowestUntil) {
 		u.slowest = 0
 	}
@@ -89,9 +90,15 @@ const (
 	maxSpare      = 1024
 )
 
-// spareRate is the number of requests per second that a flow gets beyond its base rate. A flow is one
-// kind of work for one group of clients (see flow.go). The rate is unlimited at first, drops quickly
-// while the arbiter is congested, and then recovers slowly. The loadMonitor's mutex guards it.
+// spareRate is the number of requests per second that a flow gets beyond its base rate. A flow is
+// one kind of work for one group of clients (see flow.go), and its base rate is the low rate that
+// it always gets. The rate is unlimited at first, drops quickly while the arbiter is congested, and
+// then recovers slowly. The loadMonitor's mutex guards it.
+//
+// For example, with a weight of 4, each late response adds 8 to the score, so the fourth in a row
+// limits the rate to 64. If responses stay late, it drops to 32 after 250 ms, and then to 16. If
+// they are prompt from then on, it stays at 16 for loadWindow (1 s), is 40 two seconds later, and
+// 88 after two more.
 type spareRate struct {
 	// The arbiter is congested if more than one in 1+weight requests fail, or are late by more than
 	// delay. Both are constant.

@@ -32,6 +32,7 @@ type shardDriver struct {
 	index uint32
 
 	// preferred is the member that should perform the shard's renewals, or nil for this node.
+	// Having one regular writer avoids conflicts (see peers.go).
 	preferred atomic.Pointer[peer]
 	// requestStart is the clock.Instant at which the request in flight started, or 0 if there is none.
 	requestStart atomic.Int64
@@ -42,8 +43,8 @@ type shardDriver struct {
 	shard *Shard
 
 	reservations []*reservation
-	routineAt    clock.Instant   // when routine renewals may next start a request; see routinePause
-	waiters      map[string]rule // the policy rule of each name that clients wait for
+	routineAt    clock.Instant   // when renewals that can wait may next start a request; see routinePause
+	waiters      map[string]rule // the access policy's rule for each name that clients wait for
 	waitingRules map[rule]int    // the number of those names for each rule
 
 	callbacks []func()      // responses that run has yet to deliver, in order
@@ -148,7 +149,8 @@ func (d *shardDriver) run(action Action) {
 func (d *shardDriver) performWithSlot(action Action, held *slot) []Event {
 	waited := d.acquire(held)
 	if waited {
-		// The arbiter may have become slow during the wait.
+		// The arbiter may have become slow during the wait, so reject the ops that it has no room
+		// for.
 		d.update(func() { d.shed(d.r.cfg.Clock.Now()) })
 		return nil
 	}
@@ -166,7 +168,7 @@ func (d *shardDriver) performWithSlot(action Action, held *slot) []Event {
 func (d *shardDriver) perform(action Action) []Event {
 	cfg := &d.r.cfg
 	began := cfg.Clock.Now()
-	d.charge(began)
+	d.charge(began) // counts the request against the rate limits
 
 	var reg arbiter.Register
 	var err error
@@ -191,6 +193,7 @@ func (d *shardDriver) perform(action Action) []Event {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
+	// A request that the arbiter did not serve does not count against the rate limits.
 	if errors.Is(err, arbiter.ErrUnreachable) {
 		d.refund(now)
 	}
@@ -205,13 +208,14 @@ func (d *shardDriver) perform(action Action) []Event {
 		events = d.shard.Swapped(began, cfg.Clock.Now(), err)
 	}
 
-	// Reduce the load if the arbiter is congested.
+	// If the arbiter is congested, delay the next renewals and reject the ops that it has no room
+	// for.
 	if err == nil {
 		d.pauseRoutine(now)
 	}
 	d.shed(now)
 
-	// Report what the Shard has found in the register.
+	// Report it if the register shows that this node's epoch has ended, or cannot be decoded.
 	if epoch := d.shard.Superseded(); epoch != 0 {
 		d.r.notifySuperseded(epoch)
 	}
@@ -274,7 +278,8 @@ func (d *shardDriver) stopTimer() {
 }
 
 // linearizableRead waits for a request to the arbiter that starts after the call, and returns what
-// get then finds in the refreshed cache. The read counts against f. get is called with d.mu held.
+// get then finds in the refreshed cache. The read counts against the rate limit of f. get is called
+// with d.mu held.
 func linearizableRead[T any](ctx context.Context, d *shardDriver, f flow, get func(*Shard) T) (T, error) {
 	type result struct {
 		value T
@@ -306,7 +311,7 @@ func linearizableRead[T any](ctx context.Context, d *shardDriver, f flow, get fu
 
 // close rejects queued and future requests. The run goroutine delivers the rejections of ops.
 func (d *shardDriver) close() {
-	d.update(func() { d.shard.Serve(EpochConfig{}) })
+	d.update(func() { d.shard.Serve(EpochConfig{}) }) // the zero value stops serving
 
 	d.mu.Lock()
 	defer d.mu.Unlock()

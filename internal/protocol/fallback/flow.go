@@ -18,6 +18,9 @@ import (
 // rule of the access policy that it falls under, and by its kind. While the arbiter is congested,
 // each such flow may start only so many requests. flowLimiter computes those rates, and
 // reservation.go applies them to a shard.
+//
+// A takeover, the unplanned switch from Raft to the arbiter, starts a new epoch. The shards then
+// lack the leases of earlier epochs, until their holders restore them with an op called a reclaim.
 
 const (
 	// maxGrantQueue is the number of a rule's pending ops and reads in a shard at which its acquires
@@ -68,7 +71,7 @@ const (
 	// A client can make up any number of these.
 	flowUnknown
 
-	flowBreak      // breaks are apart, so that an operator can end the leases of a busy rule
+	flowBreak      // an operator's revocations, which must not wait behind a busy rule's changes
 	flowChange     // all other ops
 	flowRead       // reads of one shard
 	flowList       // reads of all shards; see admitList
@@ -110,7 +113,8 @@ func (s *Shard) kindOf(op table.Op, mayPause bool) flowKind {
 		return flowResume
 	}
 
-	// To succeed, op must extend a lease in the cache, or be a valid reclaim of a missing one.
+	// To succeed, op must extend a lease in the cache, or be a valid reclaim of a missing one. seen
+	// is zero if the name is not in the cache.
 	seen := s.known[op.Name]
 	held := seen.lease != nil && seen.lease.Token == op.Token && seen.lease.Session == op.Session
 	restores := op.Kind == table.KindReclaim && s.needsReclaim(op)
@@ -143,8 +147,9 @@ func (s *Shard) resumes(op table.Op, seen observation) bool {
 		return false
 	}
 
-	// A released lease can be reclaimed again, and a broken one never counts as renewed. Neither may
-	// bypass the rate limits without end.
+	// A first renewal bypasses the rate limits, so no op may count as the first again and again.
+	// Two could. A released lease can be reclaimed again, so s.reclaimed has the names that this
+	// node has restored once. And a lease that an operator has broken never becomes renewed.
 	if seen.lease == nil {
 		return !s.reclaimed[op.Name]
 	}
@@ -188,8 +193,9 @@ func (d *shardDriver) propose(op table.Op, opRule rule, mayPause bool, done Call
 
 	// A rule must leave room in the queue for the others. One renewal of each lease needs no room,
 	// because it goes ahead of the queue.
-	if opRule.id != "" && d.pending(opRule) >= maxRuleQueue {
-		goesAhead := kind.keepsLease() && !d.shard.ahead[op.Name]
+	hasQuota := opRule.id != ""
+	if hasQuota && d.pending(opRule) >= maxRuleQueue {
+		goesAhead := kind.keepsLease() && !d.shard.ahead[op.Name] // no other op on the name has gone ahead
 		if !goesAhead {
 			reason := "the policy rule for " + opRule.names + " has too many ops in this shard"
 			return &leases.UnavailableError{Reason: reason}
@@ -200,6 +206,7 @@ func (d *shardDriver) propose(op table.Op, opRule rule, mayPause bool, done Call
 		return d.shard.graceError(now)
 	}
 
+	// The reservation says when the flow may next send a request for this shard.
 	reserved := d.reserve(flow{opRule, kind}, now)
 	reserved.pending++
 	d.shard.Propose(op, func(result table.Result, err error) {

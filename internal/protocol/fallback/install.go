@@ -10,8 +10,8 @@ import (
 )
 
 // This file copies the leases that Raft granted into a shard, at the start of fallback mode. That is
-// called an install. The leases come from the leader in a planned handover, or from a survey of the
-// surviving Raft logs after a takeover.
+// called an install. The leases come from the leader in a planned handover, or from a survey, which
+// collects them from the surviving Raft logs after an unplanned takeover.
 //
 // Without an install, each holder must restore its own lease with a reclaim, and nothing can be
 // granted until all of them have had time to. An install restores all leases at once and closes the
@@ -25,17 +25,20 @@ const installedStamp = 1<<53 - 1
 
 // NewInstall returns a Rewrite that moves one shard to epoch, adds the held leases and closes the
 // shard in one write (A9). held must contain every valid lease of the shard, and raftEpoch is the
-// last epoch in Raft mode. A closed shard stays unchanged, so the first install wins (S10).
+// last epoch in Raft mode. A closed shard stays unchanged, so the first install wins, and a late
+// one cannot bring back a lease that has ended since (S10).
 //
-// The leases are applied as reclaims (A8), except that a broken lease stays broken (S51), and that
-// each lease keeps its attempt ID (A7).
+// The leases are applied as reclaims (A8), except that a lease that an operator has broken stays
+// broken (S51), and that each lease keeps its attempt ID (A7).
 func NewInstall(
 	index uint32, shards leases.Shards, set rules.Set, nonce func() arbiter.Nonce, epoch, raftEpoch uint32,
 	held []*leases.Lease,
 ) *Rewrite {
 	plan := func(found table.Shard, stamp uint64) shardChange {
+		// Bring the shard up to epoch, which drops its leases if Raft has served since they were
+		// written.
 		moved := table.MoveShard(set, found, epoch, raftEpoch)
-		if !set.On(rules.HandoverReclaims) {
+		if !set.On(rules.HandoverReclaims) { // set.On is always true outside tests
 			return shardChange{write: true, after: overwritten(moved, held, stamp)}
 		}
 		if moved.Closed {

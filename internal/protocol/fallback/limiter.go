@@ -36,7 +36,8 @@ const (
 	reportPeriod = 30 * time.Second
 )
 
-// allRoutine counts the routine renewals of all rules.
+// allRoutine counts the routine renewals of all rules. Those are the renewals with a long TTL and
+// timeout, which can afford to wait for a shared write.
 var allRoutine = flow{kind: flowRoutine}
 
 // flowLimiter decides when each flow of a node may send its next request to the arbiter, so that a
@@ -55,6 +56,10 @@ var allRoutine = flow{kind: flowRoutine}
 //     interval of the base rate.
 //   - Otherwise a request starts at paidUntil, or now if that has passed. It costs the interval of
 //     the base and spare rates together, which is 0 without congestion.
+//
+// For example, with 64 shards and two members, a flow of reads has a base interval of 250 ms and
+// saves up at most 16 s. After a quiet time, 64 reads start at once. If the spare rate is then 36
+// per second, later ones start 25 ms apart, which is 4 + 36 per second.
 type flowLimiter struct {
 	shards  uint32
 	created clock.Instant // flows have no savings then, so that a takeover has the arbiter to itself
@@ -105,7 +110,8 @@ func newFlowLimiter(shards uint32, load *loadMonitor, now clock.Instant, log *sl
 
 // reserve counts one request of f, and returns when it may start.
 func (l *flowLimiter) reserve(f flow, now clock.Instant) clock.Instant {
-	// The first renewals after a takeover never wait, and a list has paid in admitList.
+	// The first renewals after a takeover from Raft never wait, because their leases have little
+	// time left. A list has paid in admitList.
 	if f.kind == flowResume || f.kind == flowList {
 		return now
 	}
@@ -157,6 +163,8 @@ func (l *flowLimiter) admitList(r rule, now clock.Instant) clock.Instant {
 // pay charges f for one request, and returns when that may start. The caller must hold mu.
 func (l *flowLimiter) pay(f flow, now clock.Instant) clock.Instant {
 	interval, maxSavings := l.base(f)
+
+	// The savings are the time from paid to now. They start at created, and are at most maxSavings.
 	paid := max(l.paidUntil[f], l.created, now.Add(-maxSavings))
 
 	// Use the savings if they are enough.
@@ -239,7 +247,8 @@ func (l *flowLimiter) spareOf(f flow, now clock.Instant) float64 {
 	return math.Inf(1)
 }
 
-// busy reports whether f has saved up almost nothing. The caller must hold mu.
+// busy reports whether f has saved up less than loadWindow, which is almost nothing. The caller
+// must hold mu.
 func (l *flowLimiter) busy(f flow, now clock.Instant) bool {
 	return now.Before(l.paidUntil[f].Add(loadWindow))
 }
@@ -250,6 +259,7 @@ func (l *flowLimiter) restricted(f flow, now clock.Instant) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
+	// The first decrease sets the spare rate to firstSpare, and each further one halves it.
 	return l.busy(f, now) && l.spareOf(f, now) <= firstSpare/2
 }
 
@@ -271,15 +281,16 @@ func (l *flowLimiter) pauseRoutine(pause time.Duration, now clock.Instant) time.
 	return pause
 }
 
-// checkGrant returns an error if a rule's acquires must be rejected. overloaded is the result of
-// loadMonitor.overloaded.
+// checkGrant returns an error if a rule's acquires must be rejected. overloaded is whether renewals
+// depend on an arbiter that queues or throttles many requests (see loadMonitor.overloaded).
 func (l *flowLimiter) checkGrant(r rule, overloaded bool, now clock.Instant) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
 	// A rule that cannot keep up with the work that it has gets no more leases.
 	paid := max(l.paidUntil[flow{r, flowChange}], l.paidUntil[flow{r, flowRenew}])
-	if paid.Sub(now) > maxBacklog {
+	backlog := paid.Sub(now) // how long its next change or renewal would wait
+	if backlog > maxBacklog {
 		if r == noQuota {
 			return ErrOverloaded
 		}

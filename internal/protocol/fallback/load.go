@@ -27,8 +27,8 @@ const (
 	minConcurrency = 6
 
 	// The score rises with each request that has queued or failed, and falls with any other. These are
-	// its thresholds. One stall of this process delays at most one request per slot, which is too few
-	// to exceed overloadScore.
+	// its thresholds. A node has at most renewalSlots + otherSlots requests in flight, so one stall
+	// of this process delays too few to exceed overloadScore.
 	strainScore   = minConcurrency
 	overloadScore = renewalSlots + otherSlots
 	maxScore      = 2 * overloadScore
@@ -70,7 +70,9 @@ const (
 //     elsewhere.
 //   - outpaced: another member reaches the arbiter much faster, and should perform the renewals.
 //
-// Evidence is stored as the time until which it counts, so each state ends by itself when requests stop.
+// Evidence is stored as the time until which it counts, so each state ends by itself when requests
+// stop. For example, now.Before(m.respondsUntil) means that there was a response within the last
+// loadWindow.
 type loadMonitor struct {
 	// slowLink is whether this member leaves its renewals to others because they are much faster.
 	// The peerTracker sets it.
@@ -84,8 +86,9 @@ type loadMonitor struct {
 	// if none has.
 	failingSince clock.Instant
 
-	// score reacts within a second, and decides whether to grant. The spare rates last longer, and
-	// pace the requests.
+	// score reacts within a second, and decides whether to grant. The spare rates last longer. They
+	// are the requests per second that each kind of work gets beyond a fixed minimum (see
+	// congestion.go).
 	score      int       // from 0 to maxScore
 	renewSpare spareRate // for the renewals of policy rules with a quota
 	spare      spareRate // for other work
@@ -142,12 +145,14 @@ func (m *loadMonitor) recordResponse(action Action, took time.Duration, now cloc
 		m.writes[0] = took
 	}
 
-	excess := m.latency.add(took, now)
+	excess := m.latency.add(took, now) // how much longer than usual it took
 	if excess > queueDelay {
 		m.lateUntil = now.Add(latePeriod)
 	}
-	m.spare.record(excess, false, now)
-	m.renewSpare.record(excess, false, now)
+
+	const failed = false
+	m.spare.record(excess, failed, now)
+	m.renewSpare.record(excess, failed, now)
 
 	queued := underLoad && took >= m.latency.fastestRecent()+queueDelay
 	if queued {
@@ -165,8 +170,11 @@ func (m *loadMonitor) recordFailure(began, now clock.Instant, underLoad bool) {
 	}
 
 	m.lateUntil = now.Add(latePeriod)
-	m.spare.record(0, true, now)
-	m.renewSpare.record(0, true, now)
+
+	const failed = true
+	const excess = 0 // a failure counts however long it took
+	m.spare.record(excess, failed, now)
+	m.renewSpare.record(excess, failed, now)
 
 	if underLoad {
 		m.addScore(failureScore, now)
@@ -244,6 +252,8 @@ func (m *loadMonitor) overloaded(now clock.Instant) bool {
 func (m *loadMonitor) congested(now clock.Instant) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// The spare rate is finite only after many late or failed requests.
 	return now.Before(m.lateUntil) && !math.IsInf(m.spare.at(now), 1)
 }
 

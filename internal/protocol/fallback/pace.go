@@ -41,7 +41,8 @@ const (
 func extends(op table.Op) bool { return op.Kind == table.KindRenew || op.Kind == table.KindReclaim }
 
 // writeInterval returns how long after a write the routine renewals of a TTL wait for the next one.
-// It is well below the client's request timeout.
+// A renewal is routine if its lease has plenty of time left (see Shard.routine). The interval is
+// well below the client's request timeout: 200 ms for a TTL of 5 s, and 400 ms from 10 s.
 func writeInterval(ttl time.Duration) time.Duration { return min(maxWriteInterval, ttl/25) }
 
 // busy reports whether the shard has so many leases that all its writes are paced.
@@ -65,7 +66,8 @@ func (s *Shard) burstPause() time.Duration {
 
 // nextWrite returns the earliest time at which the queued ops may be written.
 func (s *Shard) nextWrite(now clock.Instant) clock.Instant {
-	if s.wroteAt.Sub(s.burstFrom) >= maxBurst {
+	burstLength := s.wroteAt.Sub(s.burstFrom) // how long this node has written without a pause
+	if burstLength >= maxBurst {
 		return s.wroteAt.Add(s.burstPause())
 	}
 	if len(s.queue) >= maxBatch { // a full write gains nothing by waiting
@@ -98,14 +100,16 @@ func (s *Shard) routine(req *request, now clock.Instant) bool {
 	if !extends(req.op) || !seen.renewed {
 		return false
 	}
-	return now.Sub(seen.first) < seen.lease.TTL/2
+
+	sinceRenewal := now.Sub(seen.first) // first is when this node saw the latest renewal
+	return sinceRenewal < seen.lease.TTL/2
 }
 
 // readFirst reports whether to refresh the cache before writing, because it is probably stale. A
 // read costs much less than the rejected write that it saves. The queue must not be empty.
 func (s *Shard) readFirst(now clock.Instant) bool {
-	contended := s.busy() && now.Before(s.contendedUntil)
-	readSinceArrival := s.queue[0].arrivedAfter < s.confirmedBy
+	contended := s.busy() && now.Before(s.contendedUntil) // another node has written recently
+	readSinceArrival := s.queue[0].arrivedBefore(s.confirmedBy)
 	if !contended || readSinceArrival {
 		return false
 	}
@@ -130,7 +134,8 @@ func (s *Shard) mayQueueAhead(op table.Op) bool {
 	return op.Kind == table.KindReclaim && s.aheadOf[op.Quota] < maxMissingAhead
 }
 
-// queueAhead inserts req behind the other ops that went ahead, and counts it until it completes.
+// queueAhead inserts req behind the other ops that went ahead. Until it completes, it counts in
+// s.ahead by name and in s.aheadOf by quota, which mayQueueAhead limits.
 func (s *Shard) queueAhead(req *request) {
 	name := req.op.Name
 	quota := req.op.Quota

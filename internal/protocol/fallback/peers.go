@@ -43,9 +43,10 @@ type peer struct {
 	cancel  context.CancelFunc
 }
 
-// peerTracker assigns the shards to the members that answer pings. The reclaims right after a
-// takeover are the ops most likely to conflict. So it pings at once, and gives a member its shards as
-// soon as that member answers, without waiting for silent ones.
+// peerTracker assigns the shards to the members that answer pings. Right after a takeover from
+// Raft, all holders restore their leases at once, and those ops are the most likely to conflict. So
+// it pings at once, and gives a member its shards as soon as that member answers, without waiting
+// for silent ones.
 type peerTracker struct {
 	r *Replicator
 
@@ -82,7 +83,10 @@ func (d *shardDriver) shared() bool {
 // conflict with each other in any shard.
 func (t *peerTracker) update(anyShared bool) {
 	self, others := t.r.cfg.Peers.Addresses()
-	if t.r.load.outpaced(t.r.cfg.Clock.Now()) { // Addresses needs seconds to notice a slow link
+
+	// Give up this member's shards as soon as another reaches the arbiter much faster. Addresses
+	// needs seconds to notice a slow link.
+	if t.r.load.outpaced(t.r.cfg.Clock.Now()) {
 		self = ""
 	}
 	slowLink := self == ""
@@ -116,6 +120,8 @@ func (t *peerTracker) ping(address string) {
 	ctx, cancel := context.WithTimeout(t.r.ctx, pingTimeout)
 	defer cancel()
 
+	// A call without ops is a ping. It returns the member's round trip to the arbiter, which shows
+	// whether that member is much faster than this one.
 	_, roundTrip, err := t.r.cfg.Peers.Extend(ctx, address, nil)
 	now := t.r.cfg.Clock.Now()
 	t.r.load.recordPeer(roundTrip, t.r.oldestRequest(now), now)

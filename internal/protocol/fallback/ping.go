@@ -30,7 +30,9 @@ func (r *Replicator) ExtendForPeer(ctx context.Context, ops []table.Op) ([]bool,
 	finished := make(chan struct{}, len(ops)) // never blocks, even after this call has returned
 	for i, op := range ops {
 		if op.Kind == table.KindReclaim {
-			op.Quota = r.cfg.NameQuota(op.Name) // a forwarded op does not carry one; see mayForward
+			// A reclaim restores a missing lease, so it can count against a quota. A forwarded op
+			// does not carry one (see mayForward).
+			op.Quota = r.cfg.NameQuota(op.Name)
 		}
 
 		r.extendLocally(ctx, op, func(result table.Result, err error) {
@@ -67,7 +69,7 @@ func (r *Replicator) Ping() error {
 
 	// Before the first response, assume that the arbiter is slow. In a takeover, the client has no
 	// time to find out.
-	if r.load.roundTrip() == 0 {
+	if r.load.roundTrip() == 0 { // no response yet
 		return ErrOverloaded
 	}
 	return nil

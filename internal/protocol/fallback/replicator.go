@@ -20,7 +20,8 @@ const (
 	// timeout, in which another member may admit the list sooner.
 	maxListWait = 500 * time.Millisecond
 
-	// resumePeriod covers the first renewals after a takeover. Later ones have more time.
+	// resumePeriod covers the first renewals after a takeover from Raft, which has used up much of
+	// their leases' time. Later ones have more time.
 	resumePeriod = 8 * time.Second
 
 	// warnInterval limits how often a flapping arbiter is logged.
@@ -126,7 +127,8 @@ func (r *Replicator) spawn(f func()) bool {
 // Go runs f in a goroutine, unless the Replicator is closed. Close cancels f's context and waits for it.
 func (r *Replicator) Go(f func(context.Context)) { r.spawn(func() { f(r.ctx) }) }
 
-// Serve calls Shard.Serve on every shard. The zero EpochConfig stops serving.
+// Serve makes every shard serve an epoch, which is one period in fallback mode (see Shard.Serve).
+// The zero EpochConfig stops serving.
 func (r *Replicator) Serve(cfg EpochConfig) {
 	for _, d := range r.drivers {
 		d.update(func() { d.shard.Serve(cfg) })
@@ -141,9 +143,13 @@ func (r *Replicator) Superseded() <-chan uint32 { return r.superseded }
 // Propose queues op without blocking. If it returns an error, it does not call done. The error matches
 // ErrOverloaded for an acquire, leases.ErrGrace for a renewal, or leases.ErrUnavailable after Close or
 // if the op's policy rule has filled its part of the queue.
-func (r *Replicator) Propose(op table.Op, done Callback) error { return r.propose(op, false, done) }
+func (r *Replicator) Propose(op table.Op, done Callback) error {
+	const mayPause = false
+	return r.propose(op, mayPause, done)
+}
 
-// propose implements Propose. mayPause is the result of canPause.
+// propose implements Propose. mayPause is whether the client waits long enough for a renewal to be
+// delayed while the arbiter is congested (see canPause).
 func (r *Replicator) propose(op table.Op, mayPause bool, done Callback) error {
 	d := r.driverFor(op.Name)
 	opRule := ruleOf(r.cfg.NameQuota(op.Name))
@@ -158,7 +164,7 @@ func (r *Replicator) propose(op table.Op, mayPause bool, done Callback) error {
 	if extends(op) {
 		r.load.recordRenewal(r.cfg.Clock.Now())
 
-		// If the shard is waiting for a slot, it may now take one of those for renewals.
+		// If the shard is waiting to send a request, it may now take one of the renewalSlots.
 		select {
 		case d.renewalQueued <- struct{}{}:
 		default:
@@ -204,7 +210,8 @@ func (r *Replicator) FindPrefix(prefix string) []*leases.Lease {
 	return found
 }
 
-// HasUnrenewed reports whether Shard.HasUnrenewed is true for any shard.
+// HasUnrenewed reports whether any shard may hold a lease with a TTL of at most maxTTL that was
+// copied from Raft, and has been neither renewed nor expired since (see Shard.HasUnrenewed).
 func (r *Replicator) HasUnrenewed(maxTTL time.Duration) bool {
 	for _, d := range r.drivers {
 		var found bool
@@ -223,8 +230,9 @@ func (r *Replicator) Confirm(ctx context.Context, name string) error {
 	return err
 }
 
-// readFlow returns the flow that a read by ctx's caller counts against. If the caller has no quota,
-// that of the name applies, because a member may be reading on behalf of a client that can acquire it.
+// readFlow returns the flow, the unit of rate limiting, that a read by ctx's caller counts against.
+// If the caller has no quota, that of the name applies, because a member may be reading on behalf
+// of a client that can acquire it.
 func (r *Replicator) readFlow(ctx context.Context, name string) flow {
 	quota := cmp.Or(r.cfg.CallerQuota(ctx), r.cfg.NameQuota(name))
 	return flow{ruleOf(quota), flowRead}
@@ -257,7 +265,7 @@ func (r *Replicator) awaitList(ctx context.Context, caller rule) error {
 	for {
 		now := r.cfg.Clock.Now()
 		admitAt := r.flows.admitList(caller, now)
-		if admitAt == now {
+		if admitAt == now { // admitted
 			return nil
 		}
 
@@ -334,7 +342,8 @@ func (r *Replicator) delaysRenewals(now clock.Instant) bool {
 
 	// Varying latency alone can look like strain or congestion. So those count only just after a
 	// takeover, while the holders have little time left.
-	if now.Sub(r.flows.created) >= resumePeriod {
+	age := now.Sub(r.flows.created) // of the Replicator, which is created when fallback mode starts
+	if age >= resumePeriod {
 		return false
 	}
 	return r.load.strained(now) || r.load.congested(now)

@@ -18,6 +18,10 @@ import (
 // starts while it is due and needed. It is removed at the first action after its work is complete. An
 // unused one stays even without work, because its flow has already paid for it. A shard thus has at
 // most one unused reservation per flow. shardDriver.mu guards all fields.
+//
+// For example, a shard has an acquire whose reservation is due in 800 ms, and a renewal whose own
+// is due now. One write starts now and contains both. The renewal's reservation becomes used. The
+// acquire's stays unused, and the next op of its flow joins it.
 type reservation struct {
 	flow    flow
 	at      clock.Instant // when it is due
@@ -79,7 +83,7 @@ func (d *shardDriver) next() (Action, clock.Instant) {
 	// Next may have answered all the work that was due from its cache. The action would then serve
 	// only flows that must still wait.
 	if at := d.admit(now); now.Before(at) {
-		d.shard.postpone(now)
+		d.shard.postpone(now) // takes the action back
 		return nil, at
 	}
 	return action, wake
@@ -89,9 +93,11 @@ func (d *shardDriver) next() (Action, clock.Instant) {
 // an action to start. The caller must hold mu.
 func (d *shardDriver) admit(now clock.Instant) clock.Instant {
 	for _, r := range d.reservations {
-		r.poll = false
+		r.poll = false // reservePoll sets it again below if a poll is still due
 		if r.flow.kind == flowRoutine && !r.used {
-			r.at = d.routineAt // routine renewals wait for their shard, and not for their flow
+			// Renewals with a long TTL and timeout wait for their shard's pause, and not for their
+			// flow.
+			r.at = d.routineAt
 		}
 	}
 
@@ -99,7 +105,7 @@ func (d *shardDriver) admit(now clock.Instant) clock.Instant {
 	earliest := d.shard.nextRefresh(now)
 	if !now.Before(earliest) {
 		d.reservePoll(now)
-		earliest = never
+		earliest = never // the reservations now say when
 	}
 
 	for _, r := range d.reservations {

@@ -22,7 +22,11 @@ import (
 //   - It failed without effect, so its ops are rejected.
 //   - Its outcome is unknown, and so is that of the ops that changed something.
 //
-// In the last two cases, renewals and reclaims may stay queued, because they are safe to repeat.
+// In the last two cases, renewals and reclaims may stay queued, because they are safe to repeat. (A
+// reclaim restores a lease after a takeover from Raft.)
+//
+// Actions are numbered in the order that they start. A result counts only for the requests that
+// arrived before its action started, because it may lack a write that preceded a later request.
 
 const (
 	// maxRetryPeriod limits the retries of a renewal, because its client may be gone.
@@ -41,7 +45,7 @@ func (s *Shard) Loaded(began, now clock.Instant, reg arbiter.Register, err error
 		s.failed(now, action, err)
 		return nil
 	}
-	if reg.Version < s.newest {
+	if reg.Version < s.newest { // versions only grow, unless the store has lost writes
 		s.failed(now, action, rolledBack(s.index, s.newest, reg))
 		return nil
 	}
@@ -102,7 +106,8 @@ func (s *Shard) written(began, now clock.Instant, action *pendingAction) []Event
 	s.newest = action.from + 1
 	s.recordWrite(began, now)
 
-	// If the epoch has changed meanwhile, the cache was cleared and must stay so.
+	// If the cluster has moved to another epoch meanwhile, Serve has cleared the cache. It must
+	// stay empty, because the written table belongs to the old epoch.
 	var events []Event
 	if action.epoch == s.cfg.Epoch {
 		s.version = s.newest
@@ -113,7 +118,7 @@ func (s *Shard) written(began, now clock.Instant, action *pendingAction) []Event
 
 	for _, req := range action.requests {
 		if req.result.Outcome == table.Reclaimed {
-			s.reclaimed[req.op.Name] = true
+			s.reclaimed[req.op.Name] = true // only a name's first reclaim bypasses the rate limits
 		}
 		req.respond()
 	}
@@ -160,13 +165,16 @@ func (s *Shard) observe(began, now clock.Instant, number uint64, reg arbiter.Reg
 	s.decodeErr = nil
 
 	// A later epoch means that this node's has ended, for example because a failback to Raft has
-	// sealed the shard. A write would now change leases that are served elsewhere.
+	// sealed the shard. A write would now change leases that are served elsewhere. (rules.On is
+	// always true outside tests.)
 	if s.rules.On(rules.OpEpoch) && found.Epoch > s.cfg.Epoch {
 		s.supersededBy = found.Epoch
 		s.rejectAll(s.supersededError())
 		return nil
 	}
 
+	// A register from an earlier epoch is brought up to this one, which drops its leases if Raft
+	// has served since. The next write stores that. This node wrote no table, hence the nil.
 	view := table.MoveShard(s.rules, found, s.cfg.Epoch, s.cfg.RaftEpoch)
 	events := s.setView(now, view, nil)
 	s.completeReads(number, nil)
@@ -187,8 +195,8 @@ func (s *Shard) conflicted(now clock.Instant, action *pendingAction) {
 		s.retryAt = now.Add(jitter(s.nonce(), backoff))
 	}
 
-	// In a busy shard, the winner pauses for one round trip. Skip the batch delay, so that the retry
-	// falls into that pause.
+	// In a shard with many leases, the winner pauses for one round trip (see nextWrite). Skip the
+	// batch delay, so that the retry falls into that pause.
 	if s.busy() {
 		s.batching = true
 	}
@@ -209,6 +217,8 @@ func (s *Shard) requeue(action *pendingAction, requests []*request) {
 // outcomeUnknown handles a write that may have taken effect, or may still do so. It retries the ops
 // that changed nothing or are safe to repeat, and tells the others that their outcome is unknown.
 func (s *Shard) outcomeUnknown(now clock.Instant, action *pendingAction, err error) {
+	// The register's version is now unknown. Read it even if no op is left, unless the epoch has
+	// ended.
 	s.cacheValid = false
 	s.writeUnknown = action.epoch == s.cfg.Epoch
 
@@ -221,7 +231,7 @@ func (s *Shard) outcomeUnknown(now clock.Instant, action *pendingAction, err err
 
 		req.noteFailure(now)
 		if s.mayRetry(req, now, err) {
-			req.unknown = true
+			req.unknown = true // a later rejection must not claim that nothing has changed
 			retried = append(retried, req)
 		} else {
 			abandoned = append(abandoned, req)
@@ -291,7 +301,7 @@ func (s *Shard) backOff(now clock.Instant) {
 func (s *Shard) dequeueBefore(number uint64) []*request {
 	var earlier, later []*request
 	for _, req := range s.queue {
-		if req.arrivedAfter < number {
+		if req.arrivedBefore(number) {
 			earlier = append(earlier, req)
 		} else {
 			later = append(later, req)
@@ -306,7 +316,7 @@ func (s *Shard) dequeueBefore(number uint64) []*request {
 func (s *Shard) completeReads(number uint64, err error) {
 	var earlier, later []read
 	for _, r := range s.reads {
-		if r.arrivedAfter < number {
+		if r.arrivedAfter < number { // the latest action at its arrival was an earlier one
 			earlier = append(earlier, r)
 		} else {
 			later = append(later, r)

@@ -24,7 +24,7 @@ import (
 // for concurrent use.
 type Rewrite struct {
 	index      uint32
-	epoch      uint32               // a shard in a later epoch ends the rewrite
+	epoch      uint32               // a shard in a later one ends the rewrite: the mode has changed again
 	nonce      func() arbiter.Nonce // supplies random write IDs and jitter
 	failIfLost bool                 // arbiter.ErrDamaged ends the rewrite instead of being retried
 
@@ -59,8 +59,9 @@ type shardChange struct {
 func (r *Rewrite) Done() bool { return r.done }
 
 // Result returns the outcome once Done is true. The error is a *SupersededError, or matches
-// leases.ErrExhausted (shard full) or leases.ErrUnavailable (shard unreadable or rolled back). Except
-// in an install, it matches arbiter.ErrDamaged if the shard is lost.
+// leases.ErrExhausted (shard full) or leases.ErrUnavailable (shard unreadable or rolled back).
+// Except after NewInstall, it matches arbiter.ErrDamaged if the shard is lost, that is, missing or
+// damaged in the arbiter.
 func (r *Rewrite) Result() ([]*leases.Lease, error) { return r.result, r.err }
 
 // LastErr returns the error of the last failed arbiter request, or nil.
@@ -156,7 +157,7 @@ func (r *Rewrite) failed(now clock.Instant, err error) {
 // observe takes the register that a read or a conflicting write returned. It ends the rewrite if
 // that register must not be changed.
 func (r *Rewrite) observe(reg arbiter.Register) {
-	if reg.Version < r.version {
+	if reg.Version < r.version { // versions only grow, unless the store has lost writes
 		r.end(unavailable(r.index, rolledBack(r.index, r.version, reg)))
 		return
 	}

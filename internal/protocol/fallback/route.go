@@ -11,7 +11,9 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// This file decides which member performs a renewal or reclaim, the two ops that extend a lease.
+// This file decides which member performs a renewal or reclaim, the two ops that extend a lease. A
+// reclaim is how a holder restores its lease in the grace period, which follows a takeover from
+// Raft.
 //
 // Clients renew through all members. If each member wrote the lease's shard in the arbiter itself,
 // many of those compare-and-swaps (CAS) would conflict. So an op passes through up to three steps (V17):
@@ -79,7 +81,8 @@ func (r *Replicator) route(op table.Op) *peer {
 		return nil
 	}
 
-	// On a slow link, another member is faster even if there would be no conflict.
+	// If this node's link to the arbiter is slow, another member is faster even if there would be
+	// no conflict.
 	if r.load.slowLink.Load() {
 		ttl := r.ttlOf(op)
 		if ttl != unknownTTL && ttl < minSlowLinkTTL {
@@ -186,7 +189,8 @@ func (r *Replicator) forward(p *peer, ops []table.Op, batch []int, mayPause bool
 		forwarded[j] = ops[i]
 	}
 
-	// There are two timeouts. The long one always applies.
+	// There are two timeouts. The long one always applies. It is longer if p may delay the renewals
+	// in order to share a write, which needs a patient client and long TTLs.
 	ttl := r.shortestTTL(ops, batch)
 	peerMayPause := mayPause && ttl >= minRoutineTTL
 	longTimeout := maxForwardTimeout
@@ -196,7 +200,8 @@ func (r *Replicator) forward(p *peer, ops []table.Op, batch []int, mayPause bool
 	ctx, cancel := context.WithTimeout(p.ctx, longTimeout)
 	defer cancel()
 
-	// The short one applies unless the arbiter's state explains the delay by then.
+	// The short one applies unless the arbiter's state explains the delay by then: either requests
+	// have been queuing or failing (strained), or p may be delaying the renewals (congested).
 	roundTrip := r.load.roundTrip()
 	if r.load.slowLink.Load() {
 		roundTrip /= 2 // the other member's is shorter still
@@ -223,6 +228,7 @@ func (r *Replicator) forward(p *peer, ops []table.Op, batch []int, mayPause bool
 		return nil
 	}
 
+	// The duration of a success shows whether p is much faster than this node.
 	if extended[0] {
 		r.load.recordForward(began, r.cfg.Clock.Now())
 	}
@@ -320,7 +326,8 @@ func (h *hedge) check() {
 // send forwards a batch to a helper. Only a success counts, because this node's own try continues.
 func (h *hedge) send(address string, batch []int) {
 	helper := &peer{address: address, ctx: h.r.ctx}
-	for j, extended := range h.r.forward(helper, h.ops, batch, false) {
+	const mayPause = false // the ops are late already
+	for j, extended := range h.r.forward(helper, h.ops, batch, mayPause) {
 		if extended {
 			h.finish(batch[j], table.Result{Outcome: table.Renewed}, nil)
 		}
@@ -330,6 +337,7 @@ func (h *hedge) send(address string, batch []int) {
 // helpers returns the addresses of the members that may perform op sooner than this node. others
 // returns those of all other members.
 func (r *Replicator) helpers(op table.Op, others func() []string) []string {
+	// Another member reaches the arbiter much faster, so try the preferred one.
 	if r.load.outpaced(r.cfg.Clock.Now()) {
 		if p := r.route(op); p != nil {
 			return []string{p.address}

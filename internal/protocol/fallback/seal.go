@@ -25,7 +25,7 @@ func NewSeal(
 		sealed := table.MoveShard(set, found, epoch, raftEpoch)
 
 		imported := sealed.Leases
-		if !set.On(rules.ExportCurrent) { // only in a test, which then imports outdated leases
+		if !set.On(rules.ExportCurrent) { // set.On is always true outside tests
 			imported = found.Leases
 		}
 
@@ -43,6 +43,7 @@ func NewSeal(
 // Its result is the shard's leases. It does not write a shard that has any, because their next
 // renewal would conflict and take twice as long. VerifyAll writes a scratch register instead.
 func NewVerify(index uint32, nonce func() arbiter.Nonce, epoch uint32) *Rewrite {
+	// plan's stamp is the register's version plus one, so it changes whenever any node writes.
 	var firstStamp uint64 // 0 before the first read; stamps start at 1
 
 	plan := func(found table.Shard, stamp uint64) shardChange {

@@ -34,6 +34,10 @@ var errNotServed = &leases.UnavailableError{Reason: "this node is not serving in
 // and returns the current content, and the ops are applied again. No node tells another about its
 // writes, so a Shard also polls the register.
 //
+// A Shard serves one epoch at a time. Every change of mode between Raft and the arbiter starts a
+// new one. An epoch may begin with a grace period, in which nothing is granted, so that holders can
+// put the leases that Raft granted into the shard. The op for that is a reclaim.
+//
 // A Shard is a deterministic state machine without I/O. After calling any other method, its driver
 // calls Next, performs the returned action (a read or a CAS), and reports the result to Loaded or
 // Swapped. It is not safe for concurrent use.
@@ -51,14 +55,14 @@ var errNotServed = &leases.UnavailableError{Reason: "this node is not serving in
 type Shard struct {
 	index  uint32
 	shards leases.Shards
-	rules  rules.Set
+	rules  rules.Set            // lets tests turn off a safety rule
 	nonce  func() arbiter.Nonce // the only source of randomness
 
 	cfg          EpochConfig
 	supersededBy uint32 // later epoch found in the register; 0 if none
 
 	// lastGraceAction is the last action that started before this node knew that the grace period
-	// had ended. Until it knows, this is the last action before the epoch.
+	// had ended. Until it knows, this is the last action before the epoch. See confirmedTooEarly.
 	lastGraceAction uint64
 
 	// The cached state of the register.
@@ -93,8 +97,9 @@ type Shard struct {
 	responsive bool            // see SetResponsive
 	awaited    map[string]bool // names that clients wait for
 
-	// awaitedGrant is the latest observation.remoteGrant of a lease that had waiters, or 0 if there
-	// was none. See waiterPoll.
+	// awaitedGrant is when this node first saw the newest lease that another node granted and that
+	// had waiters here, or 0 if there was none. Polls are faster while it is recent (see
+	// waiterPoll).
 	awaitedGrant clock.Instant
 
 	// When the next action may start (see step.go).
@@ -127,6 +132,10 @@ type request struct {
 	err     error
 	changes bool // the op changed the table
 }
+
+// arrivedBefore reports whether req arrived before the action with the given number started. Only
+// such an action is sure to see every write that completed before req arrived.
+func (req *request) arrivedBefore(action uint64) bool { return req.arrivedAfter < action }
 
 // respond completes req with the outcome of its latest try.
 func (req *request) respond() { req.done(req.result, req.err) }
@@ -187,7 +196,7 @@ func (s *Shard) Serve(cfg EpochConfig) {
 	oldEpoch := s.cfg.Epoch
 	s.cfg = cfg
 	s.lastGraceAction = s.actions
-	if s.supersededBy <= cfg.Epoch {
+	if s.supersededBy <= cfg.Epoch { // this node has caught up with the register
 		s.supersededBy = 0
 	}
 
@@ -247,6 +256,8 @@ func (s *Shard) Propose(op table.Op, done func(table.Result, error)) {
 		return
 	}
 
+	// If the queue needs more than one write, a renewal may go first, so that its lease does not
+	// expire while it waits.
 	switch {
 	case s.Queued() >= maxBatch && s.mayQueueAhead(op):
 		s.queueAhead(req)

@@ -5,7 +5,8 @@ package fallback
 // fail, including those for the root register, which records who may grant leases.
 //
 // A shard needs a slot in one of two semaphores to send a request. The larger one is for shards with
-// pending renewals or reclaims, so that other work cannot keep held leases from being extended.
+// pending renewals or reclaims (which restore leases after a takeover), so that other work cannot
+// keep held leases from being extended.
 
 const (
 	// renewalSlots and otherSlots are the sizes of the two semaphores.
@@ -35,7 +36,8 @@ func (s *slot) release() {
 // action back to the Shard, so that ops that arrive meanwhile can share the write. The caller must
 // then ask for a new action.
 func (d *shardDriver) acquire(s *slot) (waited bool) {
-	// Keep the slot from the previous action, unless the shard has lost its right to it.
+	// Keep the slot from the previous action, unless it is a renewal slot and the shard has lost
+	// its right to one (see restricted).
 	if s.semaphore == d.r.renewalSlots && d.restricted() {
 		s.release()
 	}
@@ -97,6 +99,7 @@ func (d *shardDriver) restricted() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
+	// A reservation groups the shard's pending work of one kind and one policy rule (its flow).
 	hasRenewals := false
 	for _, r := range d.reservations {
 		if r.pending == 0 || !r.flow.kind.extends() {

@@ -34,7 +34,8 @@ func (s *Shard) Next(now clock.Instant) (Action, clock.Instant) {
 		return nil, s.retryAt
 	}
 
-	// A write needs a version to start from.
+	// A write needs a version to start from, so an invalid cache is read first. After a write with
+	// an unknown outcome, that read is due even if nothing waits for it.
 	if !s.cacheValid {
 		if s.needsRead(now) || s.writeUnknown {
 			return s.load(), never
@@ -49,7 +50,8 @@ func (s *Shard) Next(now clock.Instant) (Action, clock.Instant) {
 			return nil, batchEnd
 		}
 
-		// Writes are paced, but a client's read need not wait for the next one.
+		// Writes are spaced out (see pace.go), but a client's read need not wait for the next one,
+		// unless the driver has set delayReads because reads are over their rate limit.
 		if writeAt := s.nextWrite(now); now.Before(writeAt) {
 			if len(s.reads) > 0 && !s.delayReads {
 				return s.load(), never
@@ -83,8 +85,10 @@ func (s *Shard) nextWhenIdle(now clock.Instant) (Action, clock.Instant) {
 		return nil, min(s.nextPoll(), s.nextExpiry)
 	}
 
-	// Read first: that is cheaper than a CAS that conflicts with a renewal on another node.
-	if s.confirmedAt.Before(s.nextExpiry) {
+	// A lease looks expired, but another node may have renewed it. Read first, because that is
+	// cheaper than a compare-and-swap that conflicts.
+	readSinceExpiry := !s.confirmedAt.Before(s.nextExpiry)
+	if !readSinceExpiry {
 		return s.load(), never
 	}
 	if swap := s.batch(now); swap != nil {
@@ -102,12 +106,14 @@ func (s *Shard) prepare(now clock.Instant) {
 		s.batching = false
 	}
 
+	// This is the first call in the epoch. The TTLs of leases that are copied from Raft count from
+	// now (see observeLease).
 	if !s.started {
 		s.started = true
 		s.servedFrom = now
 
 		// Pretend that there was a read at a random earlier time, so that the first polls of all
-		// shards and nodes do not coincide.
+		// shards and nodes do not coincide. lastRead only schedules requests, and confirms nothing.
 		s.lastRead = now.Add(-jitter(s.nonce(), pollWithLeases))
 	}
 }
@@ -138,7 +144,8 @@ func (s *Shard) batchDeadline(now clock.Instant) clock.Instant {
 }
 
 // nextPoll returns the time of the next background read. A shard that is known to be empty and has
-// no waiters is not polled.
+// no waiters is not polled. An empty cache does not show that while leases may have been copied in
+// from Raft since the last read (see mayMissInstall).
 func (s *Shard) nextPoll() clock.Instant {
 	if len(s.awaited) > 0 {
 		return s.lastRead.Add(s.waiterPoll())
@@ -155,9 +162,10 @@ func (s *Shard) nextPoll() clock.Instant {
 //
 // Only a read shows a release on another node, and many leases last just milliseconds. So the
 // interval is the age that the newest awaited lease had at the last read. It thus doubles with each
-// read, and a lease that is held for long soon causes no extra ones.
+// read, and a lease that is held for long soon causes no extra ones. For example, a lease that is
+// first seen at 0 ms is read again at about 20, 40, 80 and 160 ms.
 func (s *Shard) waiterPoll() time.Duration {
-	if s.awaitedGrant == 0 {
+	if s.awaitedGrant == 0 { // no awaited lease was seen to be granted by another node
 		return pollWithWaiters
 	}
 

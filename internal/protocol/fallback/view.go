@@ -14,14 +14,22 @@ import (
 //
 // Any node may renew a lease, and the nodes' clocks cannot be compared, so the register holds no
 // deadlines. Instead each lease has a stamp: the register version of its last grant, renewal or
-// reclaim. A node expires a lease once it has itself seen the same stamp for a whole TTL. See
-// "Expiry by observation" in docs/design/protocol.md.
+// reclaim. A node expires a lease once it has itself seen the same stamp for a whole TTL. Its timer
+// thus starts after the holder's, so it can only be late. See "Expiry by observation" in
+// docs/design/protocol.md.
+//
+// For example, a holder renews a 10 s lease through another node at 0 s. This node reads the new
+// stamp at 3 s. Unless the stamp changes again, it expires the lease at 13 s, plus a margin for
+// drift.
+//
+// At the start of fallback mode, an install may copy the leases that Raft granted into the shard
+// (see install.go). Those have installedStamp until their first renewal.
 
 // observation records when this node first saw a lease's current stamp.
 type observation struct {
 	lease   *leases.Lease
 	first   clock.Instant // when the TTL starts: normally the end of the first action that showed the stamp
-	renewed bool          // this node has seen the lease with an earlier stamp
+	renewed bool          // this node has seen an earlier stamp, so the next renewal may wait (see routine)
 
 	// remoteGrant is when this node first saw the lease, if another node granted it in this epoch.
 	// Such a lease may soon be released there, which only a poll can show (see waiterPoll). It is 0
@@ -70,6 +78,8 @@ func (s *Shard) observeLease(lease *leases.Lease, now clock.Instant, written boo
 		seen.remoteGrant = previous.remoteGrant
 
 		// Stamps never repeat, so an equal one proves that there was no renewal in between (S15).
+		// The timer then keeps running, and a new stamp restarts it. (rules.On is always true
+		// outside tests.)
 		if s.rules.On(rules.Observation) && previous.lease.Stamp != lease.Stamp {
 			seen.renewed = true
 		} else {
@@ -84,14 +94,19 @@ func (s *Shard) observeLease(lease *leases.Lease, now clock.Instant, written boo
 		seen.remoteGrant = now
 	}
 
-	// A lease that an install has copied from Raft was last renewed before this epoch began.
+	// Backdate the timer of an installed lease to servedFrom, the time at which this node began to
+	// serve the epoch (started says that it is set). That is safe because Raft last renewed the
+	// lease before the epoch began, and a renewal since then would have replaced installedStamp. If
+	// the cache had another lease of that name, the timer starts now, which is later and so always
+	// safe.
 	if !cached && lease.Stamp == installedStamp && s.started {
 		seen.first = s.servedFrom
 	}
 	return seen
 }
 
-// noteAwaitedGrant updates awaitedGrant for a name that has waiters.
+// noteAwaitedGrant is called for a name that has waiters. It keeps awaitedGrant at the latest
+// remoteGrant of such names, because the shard is polled faster while that is recent.
 func (s *Shard) noteAwaitedGrant(name string) {
 	s.awaitedGrant = max(s.awaitedGrant, s.known[name].remoteGrant)
 }
@@ -131,8 +146,9 @@ func (s *Shard) expire(t *table.Table, now clock.Instant) {
 }
 
 // HasUnrenewed reports whether the shard may hold a lease that has been neither renewed nor expired
-// since it was installed, and whose TTL is at most maxTTL. A failback to Raft waits for such leases
-// (V35). The answer comes from the cache, which polls refresh for as long as it is true.
+// since it was installed, and whose TTL is at most maxTTL. The return to Raft waits for such
+// leases, because it gives every lease a full TTL again, even if its holder is dead (V35). The
+// answer comes from the cache, which polls refresh for as long as it is true.
 func (s *Shard) HasUnrenewed(maxTTL time.Duration) bool {
 	if s.mayMissInstall() {
 		return true
@@ -144,12 +160,21 @@ func (s *Shard) HasUnrenewed(maxTTL time.Duration) bool {
 }
 
 // mayMissInstall reports whether an install may have added leases since the cache was last
-// confirmed. An install leaves a closed shard alone, and nodes stop installing when the grace period
-// ends.
-func (s *Shard) mayMissInstall() bool { return s.confirmedBy <= s.lastGraceAction && !s.view.Closed }
+// confirmed. Two things rule that out. An install leaves a closed shard alone, which is one that
+// accepts no more leases from earlier epochs. And nodes stop installing when the grace period, the
+// wait for those leases, ends.
+func (s *Shard) mayMissInstall() bool { return s.confirmedTooEarly() && !s.view.Closed }
+
+// confirmedTooEarly reports whether the last read or write that confirmed the cache started too
+// early to count. Both fields are numbers of such actions, which increase in the order that they
+// start. During the grace period, only an action from before this epoch is too early. Once this
+// node knows that the period has ended, so is any that started before it knew.
+func (s *Shard) confirmedTooEarly() bool { return s.confirmedBy <= s.lastGraceAction }
 
 // Fill returns the size in bytes of the cached leases.
 func (s *Shard) Fill() uint32 {
-	t := table.OpenShard(rules.Set{}, s.view, s.index, s.shards, 0)
+	// The table is only measured, so neither its rules nor the stamp for new writes matter.
+	const unusedStamp = 0
+	t := table.OpenShard(rules.Set{}, s.view, s.index, s.shards, unusedStamp)
 	return t.Fill()[0] // one element per shard, and t has only this one
 }

@@ -11,6 +11,9 @@ import (
 // This file takes an acquire from its session to the queue for its name. It has two stages, because
 // nothing may block while it holds Lessor.mu: precheck does whatever can block, and start then
 // admits the request under the lock. From there on, the response arrives through a callback.
+//
+// Each acquire has a random ID, its attempt, which a retry repeats. Lessor.authority is set only on
+// a Raft leader that has an arbiter.
 
 // acquireResult is the response to an acquire.
 type acquireResult struct {
@@ -60,7 +63,8 @@ func (le *Lessor) precheck(ctx context.Context, pending *pendingAcquire) error {
 	ctx, cancel := pending.session.callContext(ctx)
 	defer cancel()
 
-	// No lease may have a TTL above the ceiling in the arbiter, which may need raising first (W5).
+	// The arbiter records a ceiling on all TTLs, from which a takeover knows how long old leases
+	// can last. It may need raising first (W5).
 	if le.authority != nil {
 		if err := le.authority.WaitForTTL(ctx, pending.TTL); err != nil {
 			return err
@@ -96,7 +100,7 @@ func (le *Lessor) start(pending *pendingAcquire) error {
 
 // checkCeiling checks a TTL against the ceiling again, because that may have been lowered since the
 // first check (W5). The caller must hold mu until the request is counted in Lessor.ttls, so that
-// LongestTTL cannot miss it.
+// LongestTTL, which says how far the ceiling can be lowered, cannot miss it.
 func (le *Lessor) checkCeiling(ttl time.Duration) error {
 	if le.authority != nil && !le.authority.TTLAllowed(ttl) {
 		return &leases.UnavailableError{Reason: "the TTL ceiling was just lowered"}
@@ -189,6 +193,7 @@ func (le *Lessor) heldError(name string) error {
 		return heldErr
 	}
 
+	// In the grace period after a takeover, even a name that looks free is not granted.
 	if err := le.graceError(); err != nil {
 		return err
 	}

@@ -20,7 +20,7 @@ func (le *Lessor) Break(ctx context.Context, ref leases.Ref, now bool) (leases.B
 		return leases.BreakResult{}, err
 	}
 
-	// Tests turn this rule off to show what happens if the token is ignored.
+	// Rules.On is always true outside tests, which show here what happens if the token is ignored.
 	current := le.find(ref.Name)
 	if !le.cfg.Rules.On(rules.BreakToken) && current != nil {
 		ref.Token = current.Token
@@ -30,7 +30,8 @@ func (le *Lessor) Break(ctx context.Context, ref leases.Ref, now bool) (leases.B
 
 	result, err := le.proposeAndWait(ctx, table.Op{Kind: table.KindBreak, Name: ref.Name, Token: ref.Token, Now: now})
 	if errors.Is(err, leases.ErrGrace) {
-		// The lease is unknown after a takeover, but may still be reclaimed. The operator must retry.
+		// The arbiter has just taken over from Raft and lacks the lease, but its holder may still
+		// restore it. The operator must retry.
 		return leases.BreakResult{}, errs.Errorf(leases.ErrUnavailable, "%v", err)
 	}
 	if err != nil {
@@ -39,7 +40,7 @@ func (le *Lessor) Break(ctx context.Context, ref leases.Ref, now bool) (leases.B
 
 	// A lease is counted only the first time that it is broken.
 	switch result.Outcome {
-	case table.Freed:
+	case table.Freed: // the name is free; result.Lease is the lease as it was before
 		if !result.Lease.Broken {
 			le.cfg.Metrics.breaks.Inc()
 		}
@@ -49,7 +50,7 @@ func (le *Lessor) Break(ctx context.Context, ref leases.Ref, now bool) (leases.B
 		le.cfg.Metrics.breaks.Inc()
 		return le.describeBroken(ref), nil
 
-	case table.Repeated:
+	case table.Repeated: // it was broken already
 		return le.describeBroken(ref), nil
 
 	default:

@@ -10,8 +10,9 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 )
 
-// deadlineTracker holds the deadlines of a leader's or delegate's leases, which the lease table does
-// not store, and tells the expiry loop (expiry.go) which one is next.
+// deadlineTracker holds the deadlines of leases, which the lease table does not store, and tells
+// the expiry loop (expiry.go) which one is next. A Raft leader has one, and so does a delegate, the
+// member that serves a domain of names from its memory.
 //
 // The simple design is a heap ordered by deadline. But renewals are far more common than expiries,
 // and each would have to reorder it. So the heap is ordered by checkAt, and a renewal moves only the
@@ -39,8 +40,9 @@ type leaseDeadline struct {
 	leases.Ref
 	deadline clock.Instant // when the lease expires unless it is renewed
 
-	// waited is set from a grant out of the queue until its first renewal. The first deadline may be
-	// shorter than the TTL, so every response to that attempt must carry this flag (S45).
+	// waited is set from a grant out of the queue until its first renewal. The first deadline may
+	// be shorter than the TTL, in case the waiter has died. So every response to that acquire, even
+	// to a retry, must tell the client to renew first (S45).
 	waited bool
 
 	checkAt clock.Instant // when the expiry loop looks at it next
@@ -69,7 +71,7 @@ func (t *deadlineTracker) reset() {
 
 // track starts tracking a lease.
 func (t *deadlineTracker) track(l *leases.Lease, deadline clock.Instant, waited bool) {
-	// A transfer replaces a lease without freeing its name first.
+	// A transfer, from a holder to a waiter, replaces a lease without freeing its name first.
 	if old := t.byName[l.Name]; old != nil {
 		t.forget(old.Ref)
 	}
@@ -113,7 +115,7 @@ func (t *deadlineTracker) schedule(entry *leaseDeadline, at clock.Instant) {
 	entry.checkAt = at
 	heap.Push(&t.due, entry)
 
-	if at < t.wakesAt {
+	if at < t.wakesAt { // the loop would sleep for too long
 		t.wakesAt = at
 		await.Signal(t.wake)
 	}

@@ -16,10 +16,11 @@ import (
 // A domain such as "@jobs" is itself a lease in the cluster's table, called the delegation. The
 // member that holds it grants the names under it from memory (see Domain). This file is the other
 // side of that: the cluster's lessor, which grants and renews delegations and reserves the blocks of
-// fencing tokens that a delegate hands out (protocol section 9).
+// fencing tokens that a delegate hands out (section 9 of docs/design/protocol.md).
 
 // ServeDelegate handles a member's request about the lease on a domain. Such requests have no open
-// session and never queue. Only a reclaim uses proof.
+// session and never queue. proof is the signature that came with the grant. Only a reclaim uses it,
+// which restores the delegation after the arbiter has taken over from Raft.
 func (le *Lessor) ServeDelegate(ctx context.Context, op table.Op, proof leases.Proof) delegation.Response {
 	if err := errors.Join(op.Validate(), leases.ValidateDomain(op.Name)); err != nil {
 		return delegation.Response{Err: err}
@@ -43,15 +44,16 @@ func (le *Lessor) ServeDelegate(ctx context.Context, op table.Op, proof leases.P
 	}
 }
 
-// delegate grants a free domain, or replaces the delegation that has op's token (D5). The response
-// includes the first block of tokens.
+// delegate grants a free domain, or replaces the delegation that has op's token, which moves the
+// domain to another member (D5). The response includes the first block of tokens.
 func (le *Lessor) delegate(ctx context.Context, op table.Op) delegation.Response {
 	// Config.Limits.TTL does not apply, because a delegation must outlast leases with that TTL.
 	if op.TTL > leases.MaxTTL {
 		return delegation.Response{Err: leases.Invalidf("ttl", op.TTL, "at most %v", leases.MaxTTL)}
 	}
 
-	// The TTL ceiling applies as it does to any lease (W5).
+	// A Raft leader with an arbiter must first raise the TTL ceiling, the arbiter's record of the
+	// longest possible TTL, as for any lease (W5).
 	if le.authority != nil {
 		if err := le.authority.WaitForTTL(ctx, op.TTL); err != nil {
 			return delegation.Response{Err: err}
@@ -89,7 +91,7 @@ func (le *Lessor) finishDelegate(ref leases.Ref, result table.Result, err error)
 
 	switch result.Outcome {
 	case table.Granted, table.Transferred, table.Repeated:
-		const waited = false
+		const waited = false // a delegation never queues
 		return delegation.Response{Grant: le.completeGrant(result, waited), Block: result.Block}
 	default:
 		return delegation.Response{Err: le.delegationError(ref, result)}

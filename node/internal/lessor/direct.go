@@ -29,7 +29,8 @@ type domainSession struct {
 func (d *Domain) Open(
 	id leases.ID, info leases.Info, events func(leases.Event), quota func(name string) *quotas.Quota,
 ) (leases.Session, error) {
-	// Under a low TTL ceiling, the delegation may cover less than the member's setting (D6).
+	// No lease may outlast the delegation, this node's own lease on the domain. If the cluster
+	// limits TTLs, that may allow less than the member's setting (D6).
 	info.MaxTTL = d.cfg.Limits.TTL
 
 	s, err := d.Lessor.Open(id, info, events, quota)
@@ -42,9 +43,10 @@ func (d *Domain) Open(
 // Clock returns the clock that AcquireNow reads.
 func (s *domainSession) Clock() clock.Clock { return s.lessor.cfg.Clock }
 
-// AcquireNow grants a free name that has no waiters, or returns a zero token. The attempt must be
-// new, because this path does not recognize retries or withdrawals. The TTL counts from at, the
-// clock reading at which the delegation was found to outlast the lease (D2).
+// AcquireNow grants a free name that has no waiters, or returns a zero token. req.Attempt, the ID
+// of this acquire, must be new, because this path does not recognize one that was retried or
+// canceled. The TTL counts from at, the clock reading at which the delegation was found to outlast
+// the lease (D2).
 func (s *domainSession) AcquireNow(req *leases.AcquireRequest) (token tokens.Token, at clock.Instant) {
 	if err := s.validate(*req); err != nil {
 		return 0, 0
@@ -106,8 +108,9 @@ func (s *domainSession) ReleaseNow(ref leases.Ref) bool {
 // Lessor.mu.
 func (s *domainSession) serving() bool { return s.ctx.Err() == nil && s.lessor.checkServing() == nil }
 
-// Prove returns the proof of a grant from AcquireNow, which leaves it out because most short leases
-// never need one. It signs any ref, so it must never be reachable from the network.
+// Prove returns the proof of a grant from AcquireNow, a signature with which the holder can show
+// the grant to other nodes. AcquireNow leaves it out because most short leases never need one. It
+// signs any ref, so it must never be reachable from the network.
 func (s *domainSession) Prove(ref leases.Ref) leases.Proof {
 	return s.lessor.cfg.ProofKey.Signer().Sign(ref)
 }

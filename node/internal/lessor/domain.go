@@ -25,10 +25,10 @@ type Delegation interface {
 	Exhausted() error
 }
 
-// Domain is the lessor for the names in one domain, such as "@jobs/42" in "@jobs" (protocol section
-// 9). This node, the delegate, holds the domain's name as an ordinary replicated lease, the
-// delegation. No other node serves the domain meanwhile, so Domain keeps its table in memory and
-// applies each op at once, without a round trip or a change of goroutine.
+// Domain is the lessor for the names in one domain, such as "@jobs/42" in "@jobs" (section 9 of
+// docs/design/protocol.md). This node, the delegate, holds the domain's name as an ordinary
+// replicated lease, the delegation. No other node serves the domain meanwhile, so Domain keeps its
+// table in memory and applies each op at once, without a round trip or a change of goroutine.
 //
 // Two rules make that safe although the table can be lost at any time:
 //   - A lease is granted or renewed only if the delegation outlasts it. The next delegate can
@@ -90,7 +90,9 @@ func (d *Domain) AddBlock(block table.Block) {
 	d.local.lowWater = block.Count / 2
 }
 
-// NeedsTokens reports whether half of the latest block is used, or it is from before epoch.
+// NeedsTokens reports whether half of the latest block is used, or it is from before epoch. The
+// cluster's epoch is the high part of each token, so a new block lets the domain's tokens rise with
+// it.
 func (d *Domain) NeedsTokens(epoch uint32) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -113,7 +115,7 @@ func (d *Domain) Freeze(onlyEmpty bool) (held []*leases.Lease, frozen bool) {
 		return nil, false
 	}
 
-	d.draining.reason = d.local.stoppedError()
+	d.draining.reason = d.local.stoppedError() // checkServing returns this from now on
 	return d.local.all(), true
 }
 
@@ -182,9 +184,12 @@ func (r *domainReplicator) stoppedError() error {
 	}
 }
 
-// checkCoverage returns an error unless the delegation stays valid for ttl from now. A ttl of 0 asks
-// only whether it is still valid. The caller must hold mu. The clock is thus read after the request
-// arrived, as it must be: after a pause, an earlier reading could hide the delegation's end (S33).
+// validNow is the ttl with which checkCoverage asks only whether the delegation is still valid.
+const validNow time.Duration = 0
+
+// checkCoverage returns an error unless the delegation stays valid for ttl from now. The caller
+// must hold mu. The clock is thus read after the request arrived, as it must be: after a pause, an
+// earlier reading could hide the delegation's end (S33).
 func (r *domainReplicator) checkCoverage(ttl time.Duration) error {
 	r.checkedAt = r.lessor.cfg.Clock.Now()
 	return r.delegation.Covers(r.checkedAt, ttl)
@@ -218,7 +223,7 @@ func (r *domainReplicator) apply(op *table.Op) (table.Result, error) {
 	switch {
 	case endsLease && result.Outcome == table.Absent:
 		// "Not held" is true only while the delegation lasts. Later, a successor may have granted it.
-		if err := r.checkCoverage(0); err != nil {
+		if err := r.checkCoverage(validNow); err != nil {
 			return table.Result{}, err
 		}
 
@@ -245,7 +250,7 @@ func (r *domainReplicator) checkAllowed(op *table.Op) error {
 	if err := r.checkCoverage(op.TTL); err != nil {
 		return err
 	}
-	if err := r.checkMemory(op, nil); err != nil {
+	if err := r.checkMemory(op, nil); err != nil { // no quota, because checkQuota applies that
 		return err
 	}
 	return r.checkQuota(op)
@@ -276,7 +281,7 @@ func (r *domainReplicator) checkValid() error {
 	if err := r.lessor.checkServing(); err != nil {
 		return err
 	}
-	return r.checkCoverage(0)
+	return r.checkCoverage(validNow)
 }
 
 // renew extends each lease that the delegation covers for another TTL. One clock reading serves the
@@ -305,5 +310,7 @@ func (r *domainReplicator) renewOne(session leases.ID, ref leases.Ref) error {
 		}
 	}
 
+	// One reading is both the start of the new TTL and the time at which the lease must still be
+	// held.
 	return r.extendOne(session, ref, r.checkedAt, r.checkedAt)
 }

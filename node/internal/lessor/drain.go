@@ -7,12 +7,12 @@ import (
 )
 
 // drainState tracks a lessor's orderly shutdown for a handover, in which a Raft leader copies its
-// leases to the arbiter and lets all members serve from there (protocol section 8). The copy must be
-// complete: if a grant committed after it was taken, the name could be granted a second time (S9).
-// So the leader first drains its lessor.
-//
-// Domain.Freeze sets only reason, because a domain never has ops in flight. Lessor.mu guards all
-// fields.
+// leases to the arbiter and lets all members serve from there (section 8 of
+// docs/design/protocol.md). The copy must be complete: if a grant committed after it was taken, the
+// name could be granted a second time (S9). So the leader first drains its lessor.
+// An op is in flight from its proposal until its result. Domain.Freeze, which stops a lessor whose
+// table is only in memory, sets only reason, because that applies each op at once. Lessor.mu guards
+// all fields.
 type drainState struct {
 	reason   error         // returned for new requests; nil until draining starts
 	proposed int           // ops in flight, counted whether or not the lessor is draining
@@ -74,7 +74,8 @@ func (le *Lessor) signalIfDrained() {
 	}
 }
 
-// rejectWaiters fails up to maxBatch waiters and reports whether more may remain.
+// rejectWaiters fails up to maxBatch waiters and reports whether more may remain. The limit lets
+// others take mu in between.
 func (le *Lessor) rejectWaiters() bool {
 	le.mu.Lock()
 	defer le.mu.Unlock()
@@ -82,7 +83,7 @@ func (le *Lessor) rejectWaiters() bool {
 	rejected := 0
 	for _, q := range le.queues {
 		if q.proposed != nil {
-			q.proposed.stopWaiting()
+			q.proposed.stopWaiting() // if its op in flight fails, it must not be queued again
 		}
 
 		for len(q.waiting) > 0 {

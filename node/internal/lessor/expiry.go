@@ -11,10 +11,11 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// This file expires the leases of a Raft leader or a delegate. The lease table has no clock, so a
-// lease stays in it until an op removes it. Each lease therefore has a deadline in this node's
-// memory (deadlines.go), which renewals extend. One goroutine sleeps until the earliest deadline,
-// and proposes an expire op for each lease that is overdue.
+// This file expires the leases of a Raft leader, or of a delegate, which serves a domain of names
+// from its memory. The lease table has no clock, so a lease stays in it until an op removes it.
+// Each lease therefore has a deadline in this node's memory (deadlines.go), which renewals extend.
+// One goroutine sleeps until the earliest deadline, and proposes an expire op for each lease that
+// is overdue.
 
 // idleInterval is how long the expiry loop sleeps when there are no deadlines. An earlier deadline
 // wakes it.
@@ -103,10 +104,12 @@ func (r *ownedTable) proposeExpiry(entry *leaseDeadline) {
 	})
 }
 
-// track sets the first deadline of a lease that was granted at now (N3). The caller must hold mu.
+// track sets the first deadline of a lease that was granted at now (N3). waited says whether its
+// request was queued. The caller must hold mu.
 func (r *ownedTable) track(l *leases.Lease, now clock.Instant, waited bool) {
 	// A client may have died while it waited, and should then block the name only briefly. One that is
-	// alive confirms the grant with a renewal, which gives it the full TTL.
+	// alive confirms the grant with a renewal, which gives it the full TTL. (Rules.On is always
+	// true outside tests.)
 	lifetime := l.TTL
 	if r.lessor.cfg.Rules.On(rules.FirstDeadline) && waited {
 		lifetime = min(lifetime, leases.FirstDeadline)
@@ -116,8 +119,8 @@ func (r *ownedTable) track(l *leases.Lease, now clock.Instant, waited bool) {
 	r.deadlines.track(l, now.Add(leases.AddDrift(lifetime)), waited)
 }
 
-// unconfirmed reports whether l was granted from the queue and has not been renewed since. The
-// caller must hold mu.
+// unconfirmed reports whether l was granted from the queue and has not been renewed since. It may
+// then have the short first deadline that track sets. The caller must hold mu.
 func (r *ownedTable) unconfirmed(l *leases.Lease) bool {
 	entry := r.deadlines.byName[l.Name]
 	return r.lessor.cfg.Rules.On(rules.WaitedRepeats) && entry != nil && entry.waited

@@ -26,9 +26,12 @@ import (
 //
 // It differs from the other replicators in two ways:
 //   - All nodes serve at once. A cached lease may be out of date, an op may lose a race with another
-//     node, and a lease may end elsewhere. Turns (turns.go) keep the nodes' queues fair.
+//     node, and a lease may end elsewhere. The nodes take turns to keep their queues fair (turns.go).
 //   - There are no deadlines in memory. Each renewal is an op that changes the lease's stamp in its
 //     shard, and package fallback expires a lease whose stamp stays the same for a TTL.
+//
+// After a takeover from Raft, the epoch begins with a grace period. Nothing is granted then, while
+// holders restore their leases in the shards with an op called a reclaim (see grace.go).
 type fallbackReplicator struct {
 	lessor      *Lessor
 	config      fallback.Config
@@ -80,8 +83,10 @@ func (r *fallbackReplicator) stoppedError() error {
 }
 
 func (r *fallbackReplicator) propose(op table.Op, callback fsm.Callback) error {
-	// A client that releases, transfers or withdraws is finished with its lease, whatever the result.
-	// An operator's break ends a lease only if its result says so.
+	// In the grace period, an ended lease can still be restored, so recordEnd keeps the op in order
+	// to repeat it afterwards. A client that releases or transfers a lease, or withdraws an
+	// acquire, is finished with it, whatever the result. An operator's break ends a lease only if
+	// its result says so.
 	if op.Kind != table.KindBreak {
 		r.lessor.grace.recordEnd(op)
 	}
@@ -107,8 +112,8 @@ func (r *fallbackReplicator) propose(op table.Op, callback fsm.Callback) error {
 	})
 }
 
-// overtaken is called when another node has granted name. It requests a turn if there are waiters
-// here. The caller must hold mu.
+// overtaken is called when another node has granted name. If there are waiters here, it requests a
+// turn, which makes the other nodes leave the name to this one. The caller must hold mu.
 func (r *fallbackReplicator) overtaken(name string) {
 	if r.lessor.queues[name] != nil {
 		r.turnsFor(name).want(name)
@@ -143,6 +148,7 @@ func (r *fallbackReplicator) leaseGone(gone fallback.Gone) {
 	name := gone.Lease.Name
 	r.turnsFor(name).ended(name)
 
+	// Shards do not store why a lease ended, so only the node that ended it knows.
 	endedElsewhere := gone.Reason == leases.ReasonUnknown
 	if endedElsewhere && gone.Next != nil {
 		r.overtaken(name)
@@ -344,7 +350,8 @@ func (r *fallbackReplicator) granted(l *leases.Lease, _ bool) {
 	r.onGrant(l)
 }
 
-// unconfirmed is always false, because a lease in a shard lasts at least its TTL.
+// unconfirmed is always false, because a lease in a shard lasts at least its TTL, even if it was
+// granted from the queue and never renewed.
 func (r *fallbackReplicator) unconfirmed(*leases.Lease) bool { return false }
 
 // maxRemaining returns the whole TTL, because another node may have just renewed the lease.
@@ -352,7 +359,8 @@ func (r *fallbackReplicator) maxRemaining(l *leases.Lease) time.Duration {
 	return leases.AddDrift(l.TTL)
 }
 
-// longestTTL returns 0. It serves only to lower the TTL ceiling, which fallback mode never does (W5).
+// longestTTL returns 0. It serves only to lower the TTL ceiling, the arbiter's upper bound on all
+// TTLs, and fallback mode never does that (W5).
 func (r *fallbackReplicator) longestTTL() time.Duration { return 0 }
 
 func (r *fallbackReplicator) all() []*leases.Lease { return r.driver.FindPrefix("") }

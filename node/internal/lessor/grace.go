@@ -10,7 +10,8 @@ import (
 // gracePeriod is the time after a takeover, the unplanned switch from Raft to the arbiter, in which
 // no new leases are granted. The arbiter does not know the leader's leases at first, so a name that
 // looks free may still have a holder. Such leases arrive when their holders reclaim them, or when a
-// node copies them from the surviving Raft logs, which is called an install (protocol section 5).
+// node copies them from the surviving Raft logs, which is called an install (sections 5 and 5a of
+// docs/design/protocol.md).
 //
 // The zero value means that there is no grace period. Lessor.mu guards it.
 type gracePeriod struct {
@@ -26,7 +27,8 @@ const maxGraceEnds = 16384
 func (g *gracePeriod) active() bool { return g.epoch != 0 }
 
 // recordEnd remembers an op that ends a lease during the grace period, and ignores other ops. A
-// later install can restore that lease, so EndGrace proposes the op again.
+// later install can restore that lease, so EndGrace proposes the op again. That is safe because the
+// op names one lease, by its token or by the ID of its acquire, and cannot end another.
 func (g *gracePeriod) recordEnd(op table.Op) {
 	if !g.active() || len(g.ends) == maxGraceEnds {
 		return
@@ -34,7 +36,8 @@ func (g *gracePeriod) recordEnd(op table.Op) {
 
 	switch op.Kind {
 	case table.KindRelease, table.KindTransfer:
-		// A transfer cannot grant during a grace period, so only its release is repeated (W8).
+		// A transfer is a release plus a grant to a chosen waiter. It cannot grant during a grace
+		// period, so only its release is repeated (W8).
 		ref := leases.Ref{Name: op.Name, Token: op.Token}
 		g.ends = append(g.ends, releaseOp(op.Session, ref))
 	case table.KindWithdraw, table.KindBreak:

@@ -19,6 +19,9 @@ import (
 // takes the request out of the queue, and submit proposes an acquire op for it. Only the lease table
 // decides whether the name really is free, so a proposal is never unsafe. finishAcquire gets the
 // result, responds or puts the request back, and advances the queue again.
+//
+// An attempt is the random ID of one acquire, which its retries repeat. The grace period follows a
+// takeover from Raft by the arbiter, and nothing is granted during it (see grace.go).
 
 // advance proposes the first waiter if the name can be granted. It is called whenever that may have
 // become true. It leaves the waiters of a stopped lessor alone, because their sessions fail them.
@@ -158,14 +161,16 @@ func (le *Lessor) finishAcquire(q *waitQueue, result table.Result, err error) {
 	transient := le.isTransient(pending, err)
 	retryable := taken || transient
 
-	// A waiter is told about a problem that delays it. Waiting for tokens or for the end of a grace
-	// period is normal, and does not count.
+	// A waiter is told about a problem that delays it. Waiting for a domain's next block of fencing
+	// tokens, or for the end of a grace period, is normal and does not count.
 	if transient && err != errAwaitingTokens && !errors.Is(err, leases.ErrGrace) {
 		pending.setFailure(err)
 	} else {
 		pending.setFailure(nil)
 	}
 
+	// A request that could try again returns to its place in the queue, unless its client has
+	// canceled (withdrawn) the attempt or does not wait.
 	switch {
 	case granted:
 		pending.reply(le.completeGrant(result, pending.waited), nil)
@@ -246,8 +251,9 @@ func (le *Lessor) completeGrant(result table.Result, waited bool) leases.Grant {
 		le.recordGrant(lease, waited)
 	}
 
-	// A grant that waited may have a short first deadline, so its client must renew before using it.
-	// That also holds for a retry that did not wait itself, as the first response may be lost (S45).
+	// A grant that waited may have a short first deadline, in case the waiter has died. So its
+	// client must renew before using it. That also holds for a retry that did not wait itself, as
+	// the first response may be lost (S45).
 	mustConfirm := waited || le.replicator.unconfirmed(lease)
 
 	return leases.Grant{

@@ -31,9 +31,13 @@ import (
 	"github.com/coordd/coordd/node/internal/await"
 )
 
-// Lessor serves lease requests for as long as this node has one particular right to do so: a Raft
-// term, an authority window within a term, a fallback epoch or a delegation. A stopped lessor never
-// resumes. The node creates a new one, and clients queue again.
+// Lessor serves lease requests for as long as this node has one particular right to do so:
+//   - a Raft term that it leads, in a cluster without an arbiter;
+//   - with an arbiter, a window within such a term, in which no other member can take over;
+//   - a fallback epoch, in which all members keep the leases in the arbiter; or
+//   - a delegation, its own lease on a domain of names, which it then serves from memory.
+//
+// A stopped lessor never resumes. The node creates a new one, and clients queue again.
 //
 // The simple design would lock the table, apply an op and respond. But an op must be replicated
 // first, which takes a round trip, and a request may wait for its name indefinitely. So no request
@@ -54,7 +58,7 @@ type Lessor struct {
 	replicator replicator
 	domain     string          // such as "@jobs"; empty if it serves the cluster's own table
 	ctx        context.Context // ends when the lessor stops
-	counts     *leaseCounts    // this lessor's stripe of the metrics
+	counts     *leaseCounts    // this lessor's copy of the busiest counters (see Metrics)
 
 	mu        sync.Mutex                          // guards the fields below and the replicator's state
 	queues    map[string]*waitQueue               // by lease name
@@ -64,10 +68,10 @@ type Lessor struct {
 	inflight  int                                 // proposed grants without a result
 	ttls      ttlCounts                           // of queued and in-flight acquires
 	sessions  map[leases.ID]map[*session]struct{} // the open connections of each session ID
-	withdrawn withdrawals                         // attempts that must no longer be granted
-	grace     gracePeriod                         // only in fallback mode
-	draining  drainState
-	signer    *proof.Signer // signs grants; not safe for concurrent use
+	withdrawn withdrawals                         // acquires that their clients have canceled
+	grace     gracePeriod                         // the pause in grants after a takeover; fallback mode only
+	draining  drainState                          // the orderly shutdown before a handover to the arbiter
+	signer    *proof.Signer                       // signs grants; not safe for concurrent use
 }
 
 // Config holds the settings common to all lessors.
@@ -165,9 +169,10 @@ func (le *Lessor) propose(op table.Op, callback fsm.Callback) {
 	}
 }
 
-// replicate submits op and counts it, so that Drain can wait for it. An op applies only in the epoch
-// in which it was proposed, so replicate resubmits it if the epoch is raised first (N6). If it
-// returns an error, callback is not called. The caller must hold mu.
+// replicate submits op and counts it, so that Drain can wait for it. An op applies only in the
+// epoch in which it was proposed. A leader can raise the epoch, for example to get more fencing
+// tokens, and replicate then resubmits the op (N6). If it returns an error, callback is not called.
+// The caller must hold mu.
 func (le *Lessor) replicate(op table.Op, callback fsm.Callback) error {
 	err := le.replicator.propose(op, func(result table.Result, err error) {
 		le.draining.proposed--
@@ -189,9 +194,9 @@ func (le *Lessor) replicate(op table.Op, callback fsm.Callback) error {
 	return nil
 }
 
-// repropose resubmits an op from an earlier epoch. It must not grant a lease to an attempt that was
-// withdrawn meanwhile: the withdrawal may already have been applied in the new epoch, and nothing
-// would then release the lease. The caller must hold mu.
+// repropose resubmits an op from an earlier epoch. It must not grant a lease to an acquire that its
+// client has canceled (withdrawn) meanwhile: the withdrawal may already have been applied in the
+// new epoch, and nothing would then release the lease. The caller must hold mu.
 func (le *Lessor) repropose(op table.Op, callback fsm.Callback) {
 	switch op.Kind {
 	case table.KindAcquire:
@@ -201,7 +206,7 @@ func (le *Lessor) repropose(op table.Op, callback fsm.Callback) {
 		}
 	case table.KindTransfer:
 		if le.withdrawn.has(attemptKey{op.Successor, op.Attempt}, le.cfg.Clock) {
-			op.Kind = table.KindRelease
+			op.Kind = table.KindRelease // the holder still gives up the lease, but nobody gets it
 		}
 	}
 

@@ -13,9 +13,10 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// ownedTable is a lease table that only this node changes. That is true for a Raft leader and for the
-// delegate of a domain, but not in fallback mode. raftReplicator and domainReplicator embed it, and
-// it implements the methods of replicator that they have in common.
+// ownedTable is a lease table that only this node changes. That is true for a Raft leader and for a
+// delegate, which serves a domain of names from its memory, but not in fallback mode, where all
+// members write the table. raftReplicator and domainReplicator embed it, and it implements the
+// methods of replicator that they have in common.
 //
 // Because there is one owner, a renewal need not be stored in the table. It only moves a deadline in
 // the owner's memory (renew.go), and the owner proposes an op when one passes (expiry.go). The price
@@ -33,17 +34,18 @@ type ownedTable struct {
 // just renewed it (N3, D5).
 func (r *ownedTable) init() {
 	le := r.lessor
-	began := le.cfg.Clock.Now() // τ in the protocol
+	began := le.cfg.Clock.Now() // τ in docs/design/protocol.md
 
 	r.deadlines.reset()
 	for _, l := range r.all() {
 		deadline := began.Add(leases.AddDrift(l.TTL))
 
-		// With an arbiter, the previous leader may go on renewing until its window closes (W4).
+		// With an arbiter, a leader renews without asking a quorum for a limited time, its window.
+		// The previous leader may thus go on renewing until that ends (W4).
 		if le.authority != nil {
 			deadline = max(deadline, le.authority.InitialDeadline(l.TTL))
 		}
-		if !le.cfg.Rules.On(rules.NewTermDeadlines) {
+		if !le.cfg.Rules.On(rules.NewTermDeadlines) { // Rules.On is always true outside tests
 			deadline = began
 		}
 
@@ -86,7 +88,8 @@ func (r *ownedTable) checkMemory(op *table.Op, quota *quotas.Quota) error {
 		return nil
 	}
 
-	// inflight includes op, unless that took the direct path (direct.go).
+	// inflight includes op, unless a client in this process applies it directly (direct.go). Then
+	// op counts as the one.
 	needed := len(r.deadlines.byName) + max(r.lessor.inflight, 1)
 	if needed > limit {
 		resource := "leases in " + cmp.Or(r.lessor.domain, "the cluster")

@@ -20,6 +20,8 @@ import (
 // fail. So the first request moves from waiting to proposed while its op is in flight, and returns
 // to its place if it may try again. Also, a client that loses its connection sends the same attempt
 // (the random ID of one acquire) again. Such a retry takes the place of the earlier request.
+// Nothing is granted during the grace period that follows a takeover from Raft (see grace.go), so a
+// request may wait although its name looks free.
 //
 // An attempt is in the queue at most once, and byAttempt has exactly the requests in waiting.
 // Lessor.mu guards all fields.
@@ -71,7 +73,7 @@ type pendingAcquire struct {
 
 	// These fields are set when the attempt is first queued.
 	waited   bool          // it has been queued, although it may be in flight now
-	waiterID leases.ID     // the public ID by which a transfer names it
+	waiterID leases.ID     // the public ID by which a holder can transfer its lease to it
 	queuedAt clock.Instant // for Lessor.Queue
 
 	position int   // the queue position last sent to the client, from 1, or positionUnsent
@@ -102,7 +104,7 @@ func (p *pendingAcquire) stopWaiting() { p.Wait = 0 }
 // enqueue proposes a new request if nothing is ahead of it, and otherwise queues it. If it returns
 // an error, the caller must respond with that. The caller must hold mu.
 func (le *Lessor) enqueue(pending *pendingAcquire) error {
-	if le.isWithdrawn(pending) {
+	if le.isWithdrawn(pending) { // its client has canceled it, and this is a delayed copy
 		return attemptWithdrawn(pending.Name)
 	}
 
@@ -195,7 +197,7 @@ func (le *Lessor) insert(q *waitQueue, pending *pendingAcquire) {
 	i, _ := slices.BinarySearchFunc(q.waiting, pending.seq, func(other *pendingAcquire, seq uint64) int {
 		return cmp.Compare(other.seq, seq)
 	})
-	if !le.cfg.Rules.On(rules.FIFO) {
+	if !le.cfg.Rules.On(rules.FIFO) { // Rules.On is always true outside tests
 		i = 0
 	}
 
@@ -208,7 +210,7 @@ func (le *Lessor) insert(q *waitQueue, pending *pendingAcquire) {
 	// removeAt undoes this accounting.
 	le.waiters++
 	pending.quota.Add(quotas.CountWaiters, 1)
-	le.ttls.add(pending.TTL)
+	le.ttls.add(pending.TTL) // the cluster's limit on TTLs must not be lowered below this
 	if len(q.waiting) == 1 {
 		le.replicator.setHasWaiters(pending.Name, true)
 	}
@@ -254,8 +256,8 @@ func (le *Lessor) removeAt(q *waitQueue, i int) *pendingAcquire {
 }
 
 // replace gives the place of a pending request to its retry. The replaced request fails as
-// unavailable. It may in fact be the newer of the two, and its client then tries again instead of
-// waiting forever (S53). The caller must hold mu.
+// unavailable. Requests can be reordered, so it may in fact be the one that the client is waiting
+// for. The client then tries again instead of waiting forever (S53). The caller must hold mu.
 func (le *Lessor) replace(q *waitQueue, original, retry *pendingAcquire) {
 	original.fail(&leases.UnavailableError{Reason: "a retry of this request is waiting in its place"})
 
@@ -290,8 +292,8 @@ func (le *Lessor) startWaitTimer(pending *pendingAcquire) {
 }
 
 // errFreeTooLate ends a wait for a name that has no holder to report. In fallback mode, the name may
-// have been free throughout: a waiter can queue behind a stale cache, or behind the turn of a waiter
-// that has left.
+// have been free throughout: a waiter can queue behind a stale cache, or while the name is left to
+// a waiter at another node that has since gone (see turns.go).
 var errFreeTooLate = &leases.UnavailableError{Reason: "the name is free, but the wait ended before it was granted"}
 
 // waitTimedOut removes a request whose wait limit has passed, and tells its client why it was not
@@ -310,13 +312,16 @@ func (le *Lessor) waitTimedOut(pending *pendingAcquire) {
 	le.mu.Lock()
 	defer le.mu.Unlock()
 
-	// The attempt may turn out to hold the name already, as in advance.
+	// The attempt may turn out to hold the name already, if it was granted before a takeover and
+	// its lease has only now been restored.
 	if held := le.find(pending.Name); pending.holds(held) {
 		go le.repeatGrant(pending, held)
 		return
 	}
 
-	// If nobody holds the name, "held" would be a misleading reason.
+	// If nobody holds the name, "held" would be a misleading reason. Report why the request's last
+	// proposal failed, if it did. Otherwise, unless other requests are queued for the name, say
+	// that it was free.
 	if le.find(pending.Name) == nil {
 		if pending.failure != nil {
 			err = pending.failure

@@ -43,10 +43,11 @@ func newQuorumChecker(
 	return &quorumChecker{clock: clk, rules: set, timeout: timeout, check: check, wake: make(chan struct{}, 1)}
 }
 
-// wait waits for a check that starts after the call, and returns its start time. Errors match
-// leases.ErrNoQuorum, leases.ErrUnavailable or, if ctx ends first, leases.ErrUnknownOutcome.
+// wait waits for a check that starts after the call, and returns its start time. After a success,
+// no successor was elected before that time. Errors match leases.ErrNoQuorum, leases.ErrUnavailable
+// or, if ctx ends first, leases.ErrUnknownOutcome.
 func (q *quorumChecker) wait(ctx context.Context) (clock.Instant, error) {
-	if !q.rules.On(rules.QuorumCheck) {
+	if !q.rules.On(rules.QuorumCheck) { // rules.On is always true outside tests
 		return q.clock.Now(), nil
 	}
 

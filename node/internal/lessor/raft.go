@@ -32,7 +32,8 @@ type Authority interface {
 	// takeover is sure to allow for them (A1, A4). It fails only if ctx ends, so a running lessor never
 	// misses the result of an applied op.
 	WaitToAcknowledge(ctx context.Context) error
-	// InitialDeadline returns when a lease from before this lessor may expire (W4).
+	// InitialDeadline returns when a lease from before this lessor may expire. It allows for
+	// renewals by the previous leader, whose window may still be open (W4).
 	InitialDeadline(ttl time.Duration) clock.Instant
 	// TTLAllowed reports whether the TTL ceiling covers ttl. The ceiling is the arbiter's upper bound
 	// on all TTLs, from which a takeover knows how long old leases can last (W5).
@@ -75,10 +76,13 @@ const noEpoch = 0
 var _ replicator = (*raftReplicator)(nil)
 
 // NewRaft returns a lessor for a leader whose table is up to date. With an arbiter, each window gets
-// a new lessor. Before creating it, wait for the previous one's goroutines and then for a barrier,
-// so that none of its ops can be applied later. Then wait until ops may be acknowledged, because
-// renewals acknowledge the leases that are already in the table.
+// a new lessor. Before creating it, wait for the previous one's goroutines and then for a Raft
+// barrier, which returns once all earlier entries are applied, so that none of its ops can be
+// applied later. Then wait until ops may be acknowledged, because renewals acknowledge the leases
+// that are already in the table.
 func NewRaft(cfg Config, leader RaftConfig) *Lessor {
+	// Ops are proposed only while the window is open, and their results are held back until they
+	// may be acknowledged. (Rules.On is always true outside tests.)
 	if cfg.Rules.On(rules.WindowPropose) && leader.Authority != nil {
 		leader.Proposer.SetPrecheck(leader.Authority.CheckWindow)
 	}
@@ -121,7 +125,10 @@ func (r *raftReplicator) propose(op table.Op, callback fsm.Callback) error {
 		if op.Kind != table.KindTransfer {
 			return err
 		}
-		op.Kind = table.KindRelease // a transfer that cannot grant only releases (W8)
+
+		// A transfer is a release plus a grant to a waiter. If it cannot grant, it only releases
+		// (W8).
+		op.Kind = table.KindRelease
 	}
 
 	// The callback uses these copies, so that it does not capture all of op.
@@ -136,7 +143,10 @@ func (r *raftReplicator) propose(op table.Op, callback fsm.Callback) error {
 		if err == nil {
 			r.applied(kind, &result)
 		}
-		if result.Outcome == table.Reserved { // a block for a domain uses up tokens, as a grant does
+
+		// A member that serves a domain of names reserves fencing tokens in blocks. That uses them
+		// up, as a grant does.
+		if result.Outcome == table.Reserved {
 			r.maybeBumpEpoch()
 		}
 
@@ -155,10 +165,10 @@ func (r *raftReplicator) propose(op table.Op, callback fsm.Callback) error {
 // case of a takeover (W9). The table enforces that total, and checkQuota a policy rule's part of it.
 // The caller must hold mu.
 func (r *raftReplicator) checkQuota(op table.Op) error {
-	if r.layout.Count == 0 {
+	if r.layout.Count == 0 { // no arbiter
 		return r.checkMemory(&op, op.Quota)
 	}
-	if !op.Quota.Partial() {
+	if !op.Quota.Partial() { // the client may use all the room
 		return nil
 	}
 
@@ -232,8 +242,9 @@ func (r *raftReplicator) confirmRead(ctx context.Context, _ string) error {
 }
 
 // maybeBumpEpoch keeps the cluster from running out of fencing tokens. A token consists of an epoch
-// and a counter, so it starts a new epoch once half of the counter is used (N6). With an arbiter the
-// authority driver does this, because the root register must change first. The caller must hold mu.
+// and a counter, so it starts a new epoch once half of the counter is used (N6). With an arbiter
+// the authority driver does this, because the arbiter's record of the epoch must change first. The
+// caller must hold mu.
 func (r *raftReplicator) maybeBumpEpoch() {
 	le := r.lessor
 	if le.authority != nil {

@@ -13,9 +13,10 @@ import (
 // out of date, so the replicator first makes sure that it reflects all earlier changes (N5). The
 // other reads report local state as it is.
 //
-// During the grace period after a takeover, even a confirmed view may lack a lease whose holder has
-// yet to reclaim it, so no read may report a lease as absent. Reads test for the grace period before
-// they confirm. A test afterwards could pass although the read missed a reclaim just before its end.
+// When the arbiter takes over from Raft, holders get a grace period to restore (reclaim) their
+// leases there. During it, even a confirmed view may lack a valid lease, so no read may report a
+// lease as absent. Reads test for the grace period before they confirm. A test afterwards could
+// pass although the read missed a reclaim just before its end.
 
 // Get returns the confirmed state of a name. It reports a name as free only if the grace period
 // ended before the read began.
@@ -178,8 +179,9 @@ func (le *Lessor) QuotaUse(ruleQuotas []*quotas.Quota) []quotas.Use {
 	return uses
 }
 
-// leaseUse returns the room that each quota's leases take. With an arbiter, that is their size in the
-// shard where it is greatest. Otherwise it is their number, if that is limited.
+// leaseUse returns the room that each quota's leases take. An arbiter stores leases in shards of
+// limited size, so with one, that is their size in the shard where it is greatest. Otherwise it is
+// their number, if that is limited.
 func (le *Lessor) leaseUse(ruleQuotas []*quotas.Quota) []quotas.Use {
 	layout, _ := le.replicator.shards()
 	sharded := layout.Count != 0

@@ -28,13 +28,15 @@ func (le *Lessor) startRelease(req *request, ref leases.Ref) error {
 	le.mu.Lock()
 	defer le.mu.Unlock()
 
-	if err := le.admit(req, nil); err != nil {
+	if err := le.admit(req, nil); err != nil { // nil: the request is not an acquire
 		return err
 	}
 
 	le.propose(releaseOp(req.session.id, ref), func(result table.Result, err error) {
 		req.reply(leases.Grant{}, releaseError(ref, result, err))
 	})
+
+	// Propose the first waiter's grant right behind the release, so that both can share a commit.
 	le.advanceEarly(req.session.id, ref)
 	return nil
 }
@@ -45,8 +47,9 @@ func releaseOp(session leases.ID, ref leases.Ref) table.Op {
 
 // releaseError converts the result of a release to an error, which is nil for a success.
 func releaseError(ref leases.Ref, result table.Result, err error) error {
-	// During the grace period after a takeover, a lease may be unknown until its holder reclaims it.
-	// This holder never will, so the lease is as good as released.
+	// Just after the arbiter has taken over from Raft, a lease may be unknown until its holder
+	// restores it, which gives ErrGrace. This holder never will, so the lease is as good as
+	// released.
 	if errors.Is(err, leases.ErrGrace) {
 		return nil
 	}

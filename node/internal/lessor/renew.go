@@ -12,12 +12,11 @@ import (
 
 // This file keeps leases alive. A renewal gives a lease another TTL. A reclaim is what a holder sends
 // instead after a takeover, when the arbiter does not know its lease yet.
-//
-// A Raft leader or a delegate renews by moving a deadline in its memory, without an op. The danger is
-// that it has been replaced without noticing: it could then extend a lease that its successor is about
-// to expire, or reject one that its successor has granted. So it must first make sure that it still
-// has authority. The leader's checks are here, and the delegate's are in domain.go. For fallback mode,
-// see fallback.go.
+// A Raft leader, or a delegate that serves a domain of names, renews by moving a deadline in its
+// memory, without an op. The danger is that it has been replaced without noticing: it could then
+// extend a lease that its successor is about to expire, or reject one that its successor has
+// granted. So it must first make sure that it still has authority. The leader's checks are here,
+// and the delegate's are in domain.go. For fallback mode, see fallback.go.
 
 // renew renews session's leases. It returns one error for each, or an error for the whole request.
 func (le *Lessor) renew(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
@@ -30,8 +29,9 @@ func (le *Lessor) renew(ctx context.Context, session leases.ID, held []leases.Re
 	return le.replicator.renew(ctx, session, held)
 }
 
-// reclaim is like renew, for reclaims in the given epoch. It passes on only the requests with a valid
-// proof of their grant, because the replicator may have no record to check them against (S80).
+// reclaim is like renew, for reclaims in the given epoch. It passes on only the requests with a
+// valid proof, the signature that came with their grant, because the replicator may have no record
+// to check them against (S80).
 func (le *Lessor) reclaim(
 	ctx context.Context, s *session, epoch uint32, held []leases.ReclaimRequest,
 ) ([]error, error) {
@@ -46,7 +46,7 @@ func (le *Lessor) reclaim(
 			return nil, err
 		}
 
-		if le.cfg.Rules.On(rules.ReclaimProof) {
+		if le.cfg.Rules.On(rules.ReclaimProof) { // always true outside tests
 			results[i] = le.cfg.ProofKey.Verify(req.Ref, req.Proof)
 		}
 		if results[i] == nil {
@@ -79,8 +79,9 @@ func (r *raftReplicator) renew(ctx context.Context, session leases.ID, held []le
 		return r.renewInWindow(ctx, session, held)
 	}
 
-	// Without an arbiter, only a quorum check shows that this node is the leader. Any successor is
-	// elected after the check started, so the new TTLs count from then (N4, V1).
+	// Without an arbiter, only a quorum check, in which a majority confirms the term, shows that
+	// this node is the leader. Any successor is elected after the check started, so the new TTLs
+	// count from then (N4, V1).
 	start, err := r.quorum.wait(ctx)
 	if err != nil {
 		return nil, err
@@ -88,9 +89,10 @@ func (r *raftReplicator) renew(ctx context.Context, session leases.ID, held []le
 	return r.extend(session, held, start)
 }
 
-// renewInWindow renews in a cluster with an arbiter. An open window (see Authority) is enough to
-// extend a lease, because a successor allows for it. But a rejection makes a holder stop, and may
-// come from a table that is out of date, so that still needs a quorum check (W3).
+// renewInWindow renews in a cluster with an arbiter. The leader has a window there, a short time in
+// which no takeover can happen (see Authority). An open window is enough to extend a lease, because
+// a new leader adds the length of a window to its first deadlines. But a rejection makes a holder
+// stop, and may come from a table that is out of date, so that still needs a quorum check (W3).
 func (r *raftReplicator) renewInWindow(ctx context.Context, session leases.ID, held []leases.Ref) ([]error, error) {
 	results, err := r.extend(session, held, r.lessor.cfg.Clock.Now())
 	if err != nil {
@@ -174,7 +176,7 @@ func (r *ownedTable) extendOne(session leases.ID, ref leases.Ref, start, now clo
 	if l.Broken {
 		return notHeld(ref, leases.EndRecord{Reason: leases.ReasonBroken})
 	}
-	if entry.expiring() || !now.Before(entry.deadline) {
+	if entry.expiring() || !now.Before(entry.deadline) { // its expiry is proposed or due
 		return notHeld(ref, leases.EndRecord{Reason: leases.ReasonExpired})
 	}
 

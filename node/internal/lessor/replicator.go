@@ -18,8 +18,9 @@ import (
 //   - domainReplicator, on the delegate of a domain, keeps that domain's table in memory.
 //
 // A replicator calls Lessor.ended for each lease that ends on this node, other than by a transfer,
-// and Lessor.breaking for each broken lease. Below, mu is Lessor.mu. Methods that are called with it
-// held must not block, and methods with a context are called without it.
+// and Lessor.breaking for each lease that an operator breaks (revokes). Below, mu is Lessor.mu.
+// Methods that are called with it held must not block, and methods with a context are called
+// without it.
 type replicator interface {
 	// init is called first, with mu held.
 	init()
@@ -46,8 +47,9 @@ type replicator interface {
 	// A definite response that does not come from an op's result needs this (N5).
 	confirmRead(ctx context.Context, name string) error
 
-	// check is a linearizable leases.Reader.Check. During the grace period after a takeover, a token
-	// that it reports as ended may still be reclaimed.
+	// check is a linearizable leases.Reader.Check. During the grace period after the arbiter has
+	// taken over from Raft, a token that it reports as ended may still be restored by its holder,
+	// which is called a reclaim.
 	check(ctx context.Context, ref leases.Ref) (leases.CheckResult, error)
 
 	// list is a linearizable leases.Reader.List.
@@ -67,7 +69,8 @@ type replicator interface {
 	granted(l *leases.Lease, waited bool)
 
 	// unconfirmed reports whether l may expire before its TTL, because it was granted from the
-	// queue and never renewed (S45). It is called with mu held.
+	// queue and never renewed. Such a grant may have a short first deadline, in case its waiter has
+	// died (S45). It is called with mu held.
 	unconfirmed(l *leases.Lease) bool
 
 	// maxRemaining returns how long l can last without a renewal. It is called with mu held.

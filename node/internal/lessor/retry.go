@@ -39,12 +39,13 @@ func (le *Lessor) repeatGrant(retry *pendingAcquire, found *leases.Lease) {
 	defer le.mu.Unlock()
 
 	current := le.find(retry.Name)
-	if err != nil {
+	if err != nil { // checked only now, because responding needs mu
 		retry.fail(err)
 		return
 	}
 
-	// A later lease may have been granted after confirmGrant, and not be safe to acknowledge yet (A1).
+	// confirmGrant covers only the lease that was found before it. A later one may belong to
+	// another client, or not be safe to acknowledge yet.
 	if current == nil || current.Token != found.Token {
 		retry.fail(&leases.UnavailableError{Reason: "the attempt's lease has just ended"})
 		return
@@ -61,18 +62,20 @@ func (le *Lessor) repeatGrant(retry *pendingAcquire, found *leases.Lease) {
 }
 
 // confirmGrant waits for what the result of an op would have guaranteed: that this node's view of the
-// name is current (N5), and that the grants committed so far may be acknowledged (A1).
+// name is current (N5), and that the grants committed so far may be acknowledged. A commit is not
+// enough for that. The other members may have taken over through the arbiter before it, and would
+// then grant the name again (A1).
 func (le *Lessor) confirmGrant(retry *pendingAcquire) error {
 	ctx := retry.session.ctx
 	if err := le.replicator.confirmRead(ctx, retry.Name); err != nil {
 		return err
 	}
 
-	if le.authority == nil {
+	if le.authority == nil { // only a Raft leader with an arbiter has to wait
 		return nil
 	}
 	if err := le.authority.WaitToAcknowledge(ctx); err != nil {
-		return await.Unknown(ctx)
+		return await.Unknown(ctx) // the wait fails only if ctx ends
 	}
 	return nil
 }

@@ -45,7 +45,8 @@ const maxQueuedEvents = 4096
 func (le *Lessor) Open(
 	id leases.ID, info leases.Info, events func(leases.Event), quota func(name string) *quotas.Quota,
 ) (leases.Session, error) {
-	// In fallback mode, a client can use the number of shards to send one renewal request per shard.
+	// In fallback mode, the arbiter stores the leases, split into shards. A client can use the
+	// number of shards to send one renewal request per shard.
 	if r, inFallback := le.replicator.(*fallbackReplicator); inFallback {
 		info.Shards = r.config.Shards.Count
 	}
@@ -103,8 +104,7 @@ func (s *session) Acquire(ctx context.Context, req leases.AcquireRequest) (lease
 // StartAcquire is a non-blocking Acquire, which saves the server a goroutine per request. If it
 // returns true, done is called exactly once: possibly at once, and no later than the end of the
 // session. done must not block or call the session. If it returns false, nothing was started. The
-// caller should then use Acquire, which returns the error or waits for a quorum check or a higher TTL
-// ceiling.
+// caller should then use Acquire, which returns the error or does the waiting that the request needs.
 func (s *session) StartAcquire(req leases.AcquireRequest, done func(leases.Grant, error)) bool {
 	if err := s.validate(req); err != nil {
 		return false
@@ -116,7 +116,9 @@ func (s *session) StartAcquire(req leases.AcquireRequest, done func(leases.Grant
 		done(grant, err)
 	})
 
-	// These are the two cases in which Lessor.precheck would block.
+	// These are the two cases in which Lessor.precheck would block. A Raft leader may have to raise
+	// the TTL ceiling, the arbiter's upper bound on all TTLs. And before a request that does not
+	// wait is told that its name is taken, this node must confirm that its view is current.
 	if le.authority != nil && !le.authority.TTLAllowed(req.TTL) {
 		return false
 	}
@@ -147,9 +149,9 @@ func (s *session) Withdraw(ctx context.Context, name string, attempt leases.ID) 
 }
 
 func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error) {
-	// A renewal of nothing is a ping. Anyone may send one, so it must not cost a quorum check. Only in
-	// fallback mode does the replicator see it, and report on the arbiter.
-	inFallback := s.info.Shards != 0
+	// A renewal of nothing is a ping. Anyone may send one, so it must not cost a round trip to the
+	// other members. Only in fallback mode does the replicator see it, and report on the arbiter.
+	inFallback := s.info.Shards != 0 // Open sets Shards only in fallback mode
 	if len(held) == 0 && !inFallback {
 		return nil, nil
 	}
@@ -280,7 +282,7 @@ func (s *session) failBatch() bool {
 		switch {
 		case !lessorStopped: // only this connection has closed, and any op in flight continues
 			req.fail(await.Unknown(s.ctx))
-		case wasWaiting:
+		case wasWaiting: // it has no op in flight, so it certainly was not granted
 			req.fail(le.stoppedError())
 		default: // leave it to the replicator, which knows whether its op may have been applied
 			continue

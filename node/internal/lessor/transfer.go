@@ -60,7 +60,8 @@ func (le *Lessor) proposeTransfer(session leases.ID, ref leases.Ref, to leases.I
 		return false
 	}
 
-	// The successor becomes the queue's request in flight, so no other waiter is proposed meanwhile.
+	// A queue has at most one request whose op awaits its result, q.proposed. The successor becomes
+	// that, so no other waiter is proposed meanwhile.
 	successor := le.removeAt(q, i)
 	q.proposed = successor
 
@@ -91,7 +92,7 @@ func (le *Lessor) finishTransfer(q *waitQueue, result table.Result, err error) {
 		successor.reply(le.completeGrant(result, successor.waited), nil)
 	case errors.Is(err, leases.ErrUnknownOutcome): // it may hold the lease, which its retry will show
 		successor.fail(err)
-	case le.isWithdrawn(successor):
+	case le.isWithdrawn(successor): // its client has canceled the acquire
 		successor.fail(attemptWithdrawn(successor.Name))
 	case !successor.mayWait(): // its wait ended in the meantime
 		successor.fail(&leases.UnavailableError{Reason: "the lease transfer failed"})

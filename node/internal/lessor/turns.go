@@ -20,6 +20,11 @@ import (
 // name to the node with the first turn. Each shard has one list, in a register of its own in the
 // arbiter, so this needs no link between the nodes. Turns only delay acquires, so safety does not
 // depend on them.
+//
+// For example, node A has requests 7 and 9 waiting for a name, and sees that node B has granted it
+// again. A appends a turn through 9. Once B has read that, it leaves the free name to A and appends
+// its own turn. A's turn is over when 7 and 9 have left its queue, even if request 12 waits by
+// then.
 
 const (
 	// turnTimeout is how long a free name is left to another node. That node polls at least every 2 s.
@@ -106,10 +111,14 @@ func (l *turnList) isOwn(t turn) bool { return t.Lessor == l.replicator.id }
 // isOver reports whether t no longer holds a place.
 func (l *turnList) isOver(t turn) bool {
 	if !l.isOwn(t) {
+		// Another node's turn is over if it timed out, or is left from an earlier period of
+		// fallback mode.
 		return l.missed[t] || t.Epoch < l.replicator.epochConfig.Epoch
 	}
 
 	// This node's turn is over once the requests for which it was added have left the queue.
+	// Requests are numbered in order of arrival, and first is the oldest one's number. ok is false
+	// if there is none.
 	first, _, ok := l.replicator.lessor.queues[t.Name].seqRange()
 	return !ok || first > t.Through
 }

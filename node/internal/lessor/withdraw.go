@@ -33,7 +33,8 @@ func (le *Lessor) withdraw(ctx context.Context, session leases.ID, name string, 
 	op := table.Op{Kind: table.KindWithdraw, Name: name, Session: session, Attempt: attempt}
 	_, err := le.proposeAndWait(ctx, op)
 	if errors.Is(err, leases.ErrGrace) {
-		// After a takeover the table has no lease for the attempt, and its client will not reclaim one.
+		// The arbiter has just taken over from Raft, and holders may still restore their leases. It
+		// has none for the attempt, and this client will not restore one.
 		return nil
 	}
 	return err
