@@ -29,6 +29,9 @@ import (
 //
 // A request without a response may have been granted. An attempt that gives up therefore withdraws
 // itself, or the name would stay taken for a TTL. Package holder decides whether a grant is valid.
+//
+// A grant that was queued or slow may have little of its TTL left. It must be confirmed by a renewal
+// before the application gets the lease.
 
 const (
 	// resendInterval is how long a queued request waits, plus up to 25% jitter, before it is
@@ -60,7 +63,8 @@ var (
 //
 // After a failure, the client withdraws the attempt in the background in case it was granted.
 func (c *Client) Acquire(ctx context.Context, name string, opts ...LeaseOption) (*Lease, error) {
-	return c.acquire(ctx, name, true, opts)
+	const queue = true
+	return c.acquire(ctx, name, queue, opts)
 }
 
 // TryAcquire is like Acquire, but returns a [*leases.HeldError] instead of queuing. It still retries
@@ -68,10 +72,12 @@ func (c *Client) Acquire(ctx context.Context, name string, opts ...LeaseOption) 
 // error wraps a [*leases.GraceError] with the time remaining. It does not wait for a higher TTL
 // ceiling or for capacity, but returns a [*leases.CeilingError] or [leases.ErrExhausted].
 func (c *Client) TryAcquire(ctx context.Context, name string, opts ...LeaseOption) (*Lease, error) {
-	return c.acquire(ctx, name, false, opts)
+	const queue = false
+	return c.acquire(ctx, name, queue, opts)
 }
 
-// acquireForWork acquires a lease that the caller releases with releaseAfterWork.
+// acquireForWork acquires a lease that the caller releases with releaseAfterWork. Close does not
+// release such a lease, but keeps renewing it until then.
 func (c *Client) acquireForWork(ctx context.Context, name string, opts []LeaseOption) (*Lease, error) {
 	return c.Acquire(ctx, name, append(slices.Clip(opts), func(o *leaseOptions) {
 		o.manualRelease = true
@@ -89,6 +95,7 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 		return nil, err
 	}
 
+	// A member in this process may be able to grant the name without a request (direct.go).
 	if l := c.acquireDirect(ctx, name, &o); l != nil {
 		return l, nil
 	}
@@ -112,7 +119,7 @@ func (c *Client) acquire(ctx context.Context, name string, queue bool, opts []Le
 			l.releaseOnClose.Store(!o.manualRelease)
 			return c.keepOrRelease(ctx, l)
 		}
-		if a.lowerTTL > 0 {
+		if a.lowerTTL > 0 { // the name's domain allows less than the default TTL
 			o.ttl = a.lowerTTL
 			continue
 		}
@@ -151,9 +158,12 @@ func (c *Client) checkAddrs(ctx context.Context) error {
 	return nil
 }
 
-// warnShortTTL logs the client's first request for a lease that may not survive a takeover.
+// warnShortTTL logs the client's first request for a lease that may not survive a takeover, in which
+// the surviving members continue without the leader. They must first wait out its authority lease,
+// the time for which it may still serve.
 func (c *Client) warnShortTTL(req leases.AcquireRequest, authorityLease time.Duration) {
-	if timing.TooShort(req.TTL, 0, authorityLease) && !c.warnedTTL.Swap(true) {
+	const killAfter = 0 // no time is set aside for the work to stop
+	if timing.TooShort(req.TTL, killAfter, authorityLease) && !c.warnedTTL.Swap(true) {
 		c.log.Warn("TTL is short and may not survive a takeover", "lease", req.Name, "ttl", req.TTL,
 			"recommended", timing.SurvivingTTL(authorityLease))
 	}
@@ -233,7 +243,7 @@ func (a *attempt) run() error {
 		// Decide whether to send the request again, and how soon.
 		maxDelay := requestTimeout(a.lease.req.TTL)
 		switch {
-		case errors.Is(err, errResend):
+		case errors.Is(err, errResend): // still queued, so this is no failure
 			tries = 0
 			continue
 		case errors.Is(err, leases.ErrGrace):
@@ -350,10 +360,11 @@ func (a *attempt) await(s leases.Session) error {
 	sessions := l.sessions
 	timeout := requestTimeout(l.req.TTL)
 
-	// An embedded delegate responds at once, which needs no timer.
+	// A member in this process may respond at once, which needs no timer.
 	in := l.takeInbox()
 	if r, responded := a.collect(in.responses); responded {
-		return a.handleResponse(s, r, true)
+		const inTime = true
+		return a.handleResponse(s, r, inTime)
 	}
 
 	// A node is in time if it responds or queues the request within the timeout. That is measured on
@@ -369,7 +380,7 @@ func (a *attempt) await(s leases.Session) error {
 	defer c.timeouts.cancel(&l.timeout)
 
 	for {
-		if in.position != 0 {
+		if in.position != 0 { // the node has queued the request, which counts as a response
 			sessions.onResponse(s, nil, inTime())
 			queued = true
 			until = c.clock.Now().Add(resendInterval + rand.N(resendInterval/4))
@@ -432,7 +443,9 @@ func (a *attempt) handleResponse(s leases.Session, r response, inTime bool) erro
 	return a.granted(r.grant)
 }
 
-// noteGrace records when the grace period ends and returns the backoff limit for the next retry.
+// noteGrace records when the grace period ends and returns the backoff limit for the next retry. A
+// grace period follows a takeover: nothing new is granted until the old leases have expired or been
+// reclaimed by their holders.
 func (a *attempt) noteGrace(err error) time.Duration {
 	var remaining time.Duration
 	var grace *leases.GraceError
@@ -443,7 +456,8 @@ func (a *attempt) noteGrace(err error) time.Duration {
 	return min(max(remaining, backoffBase), maxFailoverBackoff)
 }
 
-// noteLimit reports the start of a wait for capacity or a higher TTL ceiling.
+// noteLimit reports the start of a wait for capacity or a higher TTL ceiling, which is the cluster's
+// current limit on TTLs.
 func (a *attempt) noteLimit(err error) {
 	if atLimit(a.lastErr) {
 		return
@@ -461,7 +475,8 @@ func (a *attempt) inGrace() bool {
 }
 
 // setPosition records the queue position and calls onQueued if it changed. If the name is free but
-// blocked, it records only that error, because a caller may skip its work if the name is held.
+// cannot be granted yet, blocked says why. It then records only that error, because a caller may skip
+// its work if the name is held.
 func (a *attempt) setPosition(position int, blocked error) {
 	if blocked != nil {
 		if atLimit(blocked) {

@@ -24,6 +24,10 @@ import (
 //
 // A Checkpoint keeps the view from its last read or write, which supplies the seen versions and the
 // next N. See docs/design/state-replication.md.
+//
+// For example, a holder with token 7 reads a winner with token 7 and N 3. Its next write has N 4, and
+// replaces that version. If the read was incomplete, an unseen write with token 7 and N 5 could exist
+// and would still win, so awaitOrder first finds the highest N.
 
 // Checkpoint stores a job's progress so that the next lease holder can resume from it. It is one
 // value, identified by the lease name and a key. Each Put replaces the previous value. Concurrent
@@ -171,8 +175,10 @@ func (c *Checkpoint) fetch(ctx context.Context) (checkpoints.ReadResult, error) 
 			return struct{}{}, err
 		}
 
-		// Prefer the latest result, unless only an earlier one lets the next write go ahead without another
-		// read. That happens if a last, short try does not reach the arbiter.
+		// Prefer the latest result, unless only an earlier one lets the next write go ahead without
+		// another read. Orders reports that: no confirmed write with this token that the read missed
+		// can outrank the next one. A last, short try may lose it by not reaching the arbiter, the
+		// external store that records how far a key has been written.
 		if result.Orders(c.token) || !best.Orders(c.token) {
 			best = result
 		}
@@ -183,7 +189,7 @@ func (c *Checkpoint) fetch(ctx context.Context) (checkpoints.ReadResult, error) 
 
 // acceptsIncomplete reports whether WithAnyRead lets Read use what fetch returned with an error.
 func (c *Checkpoint) acceptsIncomplete(found checkpoints.ReadResult, err error) bool {
-	responded := found.View.Key == c.key
+	responded := found.View.Key == c.key // otherwise found is the zero value
 	tolerable := found.Lost || !isPermanent(err)
 	return c.options.allowIncomplete && responded && tolerable
 }
@@ -300,6 +306,8 @@ func (c *Checkpoint) put(ctx context.Context, value checkpoints.Value) error {
 // awaitOrder raises view.N until the next write outranks the confirmed writes that an incomplete read
 // missed. The caller has not seen those, so they stay as conflicts. The caller must hold mu.
 func (c *Checkpoint) awaitOrder(ctx context.Context) error {
+	// No read is needed if the last one sufficed, if nobody else writes with this token, or if the
+	// caller has chosen not to wait for other members.
 	if c.ordered || c.options.soleWriter || c.options.confirm == peers.Local {
 		return nil
 	}
@@ -360,7 +368,7 @@ func (c *Checkpoint) save(ctx context.Context, value checkpoints.Value, seen vcl
 	if unconfirmed, ok := errors.AsType[*peers.UnconfirmedError](err); ok {
 		receipt = unconfirmed.Receipt
 	}
-	if receipt.Dot.IsZero() {
+	if receipt.Dot.IsZero() { // a dot is the ID that a member gives to a stored write
 		return false, err
 	}
 

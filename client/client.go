@@ -29,6 +29,10 @@ import (
 // The client stops in two steps. Close first cancels callsCtx, which ends the application's calls,
 // while renewals and releases go on. When those are done, shutdown cancels ctx.
 
+// noDomain is the domain of replicated names. A delegated name, such as "@jobs/42", instead belongs to
+// a domain, "@jobs", whose names one member grants from its memory. Each domain has its own session.
+const noDomain = ""
+
 // DefaultAddr is where a member, or coordd dev, listens by default.
 const DefaultAddr = "127.0.0.1:7420"
 
@@ -126,7 +130,7 @@ func newClient(b leases.Backend, o options) *Client {
 
 	c.ctx, c.stop = context.WithCancelCause(context.Background())
 	c.callsCtx, c.cancelCalls = context.WithCancelCause(c.ctx)
-	c.sessions = newSessionKeeper(c, "")
+	c.sessions = newSessionKeeper(c, noDomain)
 	c.renewer = newRenewer(c)
 	c.deadlines = newLeaseTimers(c.clock, func(l *Lease) { l.step((*holder.Holder).CheckExpiry) })
 	c.timeouts = newLeaseTimers(c.clock, func(l *Lease) { l.post(func(in *inbox) { in.timedOut = true }) })
@@ -176,7 +180,8 @@ func (c *Client) spawn(f func()) bool {
 // until the response is final or the lease must have expired, and then calls done. The caller may
 // hold l.mu; done runs without it.
 func (c *Client) finalize(l *Lease, r request, done func(error)) {
-	c.finalizeAsync(l, r, done, leases.AddDrift(l.req.TTL), 0)
+	const triesSoFar = 0
+	c.finalizeAsync(l, r, done, leases.AddDrift(l.req.TTL), triesSoFar)
 }
 
 // finalizeAsync is finalize with a time limit, and with the number of tries that were already made. If
@@ -239,7 +244,7 @@ func (c *Client) sessionsFor(domain string) *sessionKeeper {
 	// idle, because a delegate ends its sessions when it releases an idle domain.
 	maps.DeleteFunc(c.domains, func(_ string, k *sessionKeeper) bool {
 		unused := k.leases == 0 && k.idle()
-		return unused && k.closeDirect(true)
+		return unused && k.closeDirect(closeIfEmpty)
 	})
 
 	k := newSessionKeeper(c, domain)
@@ -294,7 +299,7 @@ func (c *Client) handleEvent(e leases.Event) {
 			return // only a definite rejection ends a lease
 		}
 		c.notify(e.Ref, e.Err, (*holder.Holder).Gone)
-	case leases.Breaking:
+	case leases.Breaking: // an operator has revoked the lease, but the name stays reserved
 		broken := &leases.NotHeldError{Name: e.Ref.Name, Token: e.Ref.Token, Reason: leases.ReasonBroken}
 		c.notify(e.Ref, broken, (*holder.Holder).Rejected)
 	}
@@ -302,7 +307,8 @@ func (c *Client) handleEvent(e leases.Event) {
 
 // notify passes a server notification to the holder of ref, if this client has one.
 func (c *Client) notify(ref leases.Ref, err error, event func(*holder.Holder, error, clock.Instant) holder.Action) {
-	// A lease from the direct path is not in c.granted until it is tracked.
+	// A lease that a member in this process has granted (direct.go) enters c.granted only when it is
+	// tracked, so do that now.
 	if k, ok := c.direct.Load(leases.DomainOf(ref.Name)); ok {
 		k.(*sessionKeeper).direct.trackAll()
 	}

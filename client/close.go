@@ -54,10 +54,11 @@ func (c *Client) Close(ctx context.Context) error {
 		defer cancel()
 	}
 
-	// End the application's calls. Leases from the direct path become active only when they are tracked.
+	// End the application's calls. Leases that a member in this process has granted (direct.go) are
+	// missing from the active leases until they are tracked, so do that now.
 	c.cancelCalls(errClosed)
 	for _, k := range domains {
-		k.closeDirect(false)
+		k.closeDirect(closeAlways)
 		k.direct.trackAll()
 	}
 
@@ -96,7 +97,8 @@ func (l *Lease) notifyClosing() {
 	signal(l.wake)
 }
 
-// inUse reports whether Close must keep renewing the lease, because its work may be running.
+// inUse reports whether Close must keep renewing the lease, because the work of Run, Elect or Cron
+// may be running under it.
 func (l *Lease) inUse() bool {
 	stage, _ := l.stage()
 	return l.forWork && stage == holder.Held
@@ -147,6 +149,9 @@ func (l *Lease) unsettledError() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
+	// The name is still reserved if the lease is valid, or has ended only on this side, as after an
+	// operator broke it. A lease that was never held belongs to an acquire that is being withdrawn,
+	// or canceled.
 	reserved := l.holder.Stage() == holder.Held || l.holder.NeedsRelease()
 	reason := "no response to its release"
 	switch {

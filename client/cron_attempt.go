@@ -45,7 +45,9 @@ func (w *cronWorker) try(wait context.Context, a scheduler.Attempt) scheduler.Re
 	if err != nil {
 		return scheduler.Result{Outcome: scheduler.NotStarted, Err: err}
 	}
-	defer func() { _ = w.client.releaseAfterWork(wait, l, nil) }() // the result already covers a lost lease
+
+	// The result already covers the work's error and a lost lease, so the release needs neither.
+	defer func() { _ = w.client.releaseAfterWork(wait, l, nil) }()
 
 	if w.Stopping() {
 		return scheduler.Result{Outcome: scheduler.NotStarted, Err: context.Canceled}
@@ -56,7 +58,8 @@ func (w *cronWorker) try(wait context.Context, a scheduler.Attempt) scheduler.Re
 		return scheduler.Result{Outcome: scheduler.Held}
 	}
 
-	// From here on, the end of the caller's context only starts the drain.
+	// From here on, the end of the caller's context only starts the drain, in which a run may finish.
+	// w.abort ends when that has run out, or the client closes.
 	ctx, cancel := mergeCancel(l.Context(), w.abort)
 	defer cancel()
 
@@ -90,6 +93,7 @@ func (w *cronWorker) start(
 		err = stopCause(ctx, l) // the start may have taken long
 	}
 	if err != nil {
+		// The start may be on record, although the function will not be called.
 		w.client.hidden().AbandonRun(ctx, l, a.Key, err)
 		return run, false, err
 	}
@@ -125,12 +129,12 @@ func (w *cronWorker) execute(ctx context.Context, l *Lease, run CronRun) schedul
 		r.Outcome = scheduler.Completed
 		return w.record(l, r, runs.Result{})
 
-	case cause == nil:
+	case cause == nil: // the function failed without being told to stop
 		r.Outcome = scheduler.Failed
 		r.Err = workErr
 		return w.record(l, r, runs.Result{Failed: true, Reason: errs.OneLine(workErr)})
 
-	case errors.Is(cause, errTimeLimit):
+	case errors.Is(cause, errTimeLimit): // unlike other interruptions, this counts as a failure
 		r.Outcome = scheduler.Interrupted
 		r.Err = cause
 		return w.record(l, r, runs.Result{Failed: true, Interrupted: true, Reason: cause.Error()})

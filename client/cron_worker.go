@@ -17,6 +17,9 @@ import (
 // cronTimeout limits the calls of a job that must not wait for the end of an outage.
 const cronTimeout = 15 * time.Second
 
+// ignoreHostZone makes Schedule.ZoneWarning consider only a zone that CRON_TZ or TZ sets.
+const ignoreHostZone = false
+
 // cronWorker is one call of Client.Cron. A scheduler.Scheduler decides when the job runs, and the
 // worker does the rest: it calls the application's function (see cron_attempt.go) and its callbacks,
 // and tells the scheduler when to stop.
@@ -54,7 +57,7 @@ func (w *cronWorker) run(ctx context.Context, group *scheduler.Group) error {
 	w.stop = stop
 	w.abort = abort
 
-	if warning := w.schedule.ZoneWarning(time.Now(), false); warning != "" {
+	if warning := w.schedule.ZoneWarning(time.Now(), ignoreHostZone); warning != "" {
 		w.warnf("%s", warning)
 	}
 
@@ -82,8 +85,8 @@ func (w *cronWorker) run(ctx context.Context, group *scheduler.Group) error {
 	}
 }
 
-// joinGroup lists the job in the group's heartbeats, and as draining once the caller's context has
-// ended.
+// joinGroup lists the job in the group's heartbeats, which tell the cluster that it has a scheduler,
+// and as draining once the caller's context has ended.
 func (w *cronWorker) joinGroup(group *scheduler.Group) (leave func()) {
 	group.Add(w.name, scheduler.Definition(w.schedule, w.options.policy, w.options.atMost))
 
@@ -204,7 +207,8 @@ func (w *cronWorker) describeFailure(ctx context.Context, e scheduler.Event) err
 			return fmt.Errorf("%w: %s", summary, last.Reason)
 		}
 
-		// A member stores the reason just after the result.
+		// A member stores the reason just after the result. Tokens increase with each grant, so
+		// unless a later run's failure has taken its place, this one's reason may still arrive.
 		pending := err == nil && r.CountsAsFailure() && last.Run.Token <= r.Token
 		if !pending {
 			break

@@ -79,7 +79,7 @@ func (c *Client) acquireDirect(ctx context.Context, name string, o *leaseOptions
 	l.values = ctx
 	l.forWork = o.forWork
 	l.renewInterval = interval
-	l.holder = holder.New(name, o.ttl, rules.Set{})
+	l.holder = holder.New(name, o.ttl, rules.Set{}) // all safety rules on; only tests disable any
 	l.req.Name = name
 	l.req.TTL = o.ttl
 	l.req.Owner = o.owner
@@ -105,6 +105,8 @@ func (c *Client) acquireDirect(ctx context.Context, name string, o *leaseOptions
 		return nil
 	}
 
+	// The holder, the state machine that decides whether the lease is valid, sees a request and its
+	// grant at the same instant. The grant is fresh, so it needs no renewal to confirm it.
 	l.direct = s
 	l.holder.Attempted(at)
 	l.holder.Granted(leases.Grant{Token: token}, at)
@@ -175,6 +177,12 @@ func (k *sessionKeeper) setDirect(s leases.Session) {
 	p.untracked = slices.Grow(p.untracked, 16) // a smaller array could share a cache line
 	c.direct.Store(k.domain, k)
 }
+
+// The values of closeDirect's argument.
+const (
+	closeIfEmpty = true
+	closeAlways  = false
+)
 
 // closeDirect permanently disables the direct path, and reports whether it did. If onlyEmpty is set
 // and there are untracked leases, it does nothing.

@@ -56,7 +56,7 @@ func (e *Election) Terms() iter.Seq[*Term] {
 			if !again {
 				return
 			}
-			if c.clock.Now().Sub(start) > backoffCap {
+			if longTerm := c.clock.Now().Sub(start) > backoffCap; longTerm {
 				shortTerms = 0
 			}
 		}
@@ -69,7 +69,7 @@ func (e *Election) Terms() iter.Seq[*Term] {
 func (e *Election) lead(l *Lease, yield func(*Term) bool) bool {
 	ctx, cancel := mergeCancel(l.Context(), e.ctx)
 	defer cancel()
-	defer e.client.releaseAfterWork(e.ctx, l, nil)
+	defer e.client.releaseAfterWork(e.ctx, l, nil) // a loop body has no error
 	return yield(&Term{lease: l, ctx: ctx})
 }
 

@@ -28,11 +28,13 @@ const (
 // maxArbiterWait returns how long a renewal may wait for the arbiter. It leaves time to try another
 // node before a job is stopped.
 func maxArbiterWait(ttl time.Duration) time.Duration {
-	return min(4*requestTimeout(ttl), timing.MaxOutage(ttl, timing.KillAfter(ttl))-requestTimeout(ttl)/2)
+	// Renewals may fail for this long before coordd run begins to stop its job.
+	tolerated := timing.MaxOutage(ttl, timing.KillAfter(ttl))
+	return min(4*requestTimeout(ttl), tolerated-requestTimeout(ttl)/2)
 }
 
-// fallbackCalls tracks the renewals and reclaims in a session whose node serves in fallback mode. It
-// is safe for concurrent use.
+// fallbackCalls tracks the renewals, and the reclaims that restore leases after a failover, in a
+// session whose node serves in fallback mode. It is safe for concurrent use.
 //
 // These wait for the arbiter, which may take longer than a request timeout. A request that is
 // abandoned still uses the arbiter, so retries would keep it overloaded until the leases end. The
@@ -171,7 +173,7 @@ func (k *sessionKeeper) extend(ctx context.Context, s leases.Session, ttl time.D
 	responded := err == nil || limited.Err() == nil
 	if !responded {
 		if ctx.Err() == nil {
-			k.end(s, timeoutError(took), 1)
+			k.end(s, timeoutError(took), oneTimeout)
 		}
 		return err
 	}
@@ -185,7 +187,9 @@ func (k *sessionKeeper) extend(ctx context.Context, s leases.Session, ttl time.D
 }
 
 // watch pings the node until ctx ends, or until the node has been silent for timeout, counted from
-// start at the earliest. All requests that are waiting share the pings.
+// start at the earliest. All requests that are waiting share the pings. A ping is due once the last
+// answered one is half a timeout old, but at most once per quarter. With a timeout of 2s, a silent
+// node thus gets pings after about 1s and 1.5s, and is left after 2s.
 func (f *fallbackCalls) watch(ctx context.Context, c *Client, start time.Time, timeout time.Duration) {
 	for {
 		f.mu.Lock()
@@ -219,7 +223,7 @@ func (f *fallbackCalls) ping(ctx context.Context, timeout time.Duration) error {
 	defer cancel()
 
 	sent := time.Now()
-	_, err := f.session.Renew(ctx, nil)
+	_, err := f.session.Renew(ctx, nil) // no leases, which makes it a ping
 
 	f.mu.Lock()
 	defer f.mu.Unlock()

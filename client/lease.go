@@ -23,6 +23,10 @@ import (
 //
 // A lease ends when the application must stop working, and never becomes valid again. It settles when
 // the client has no more requests to send for it, which may be later.
+//
+// A lease is untracked if a member in this process has just granted it, and the client has not yet
+// set up its timers (direct.go). A reclaim restores a lease that the cluster has lost in a takeover,
+// and the proof is the secret that shows that it was granted.
 
 // Lease is an acquired lease. The client renews it until it is released or lost. It is safe for
 // concurrent use.
@@ -93,7 +97,7 @@ func newLease(values context.Context, c *Client, req leases.AcquireRequest) *Lea
 	l.client = c
 	l.req = req
 	l.values = values
-	l.holder = holder.New(req.Name, req.TTL, rules.Set{})
+	l.holder = holder.New(req.Name, req.TTL, rules.Set{}) // all safety rules on; only tests disable any
 	l.initTracking(&both.tracking)
 	return l
 }
@@ -221,11 +225,11 @@ func (l *Lease) step(event func(*holder.Holder, clock.Instant) holder.Action) ho
 	}
 
 	switch action {
-	case holder.Extend:
+	case holder.Extend: // the lease is valid until a new deadline
 		l.arm()
-	case holder.End:
+	case holder.End: // the application must stop
 		l.finish()
-	case holder.Settle:
+	case holder.Settle: // it had ended already, and now needs no release either
 		l.settle()
 	}
 	return action
@@ -281,7 +285,8 @@ func (l *Lease) settle() {
 	}
 }
 
-// wasHeld reports whether the lease has ever been valid. The caller must hold mu.
+// wasHeld reports whether the lease has ever been valid. Only then does it have a deadline. The
+// caller must hold mu.
 func (l *Lease) wasHeld() bool { return l.holder.Deadline() != 0 }
 
 // attempted records and returns the send time of an acquire request.

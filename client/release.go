@@ -12,9 +12,15 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 )
 
-// A release ends the lease locally first, and only then tells the cluster. In the other order, the next
-// holder could start while this one still believes that it holds the lease (S47, S48). The request is
-// therefore not needed for safety. It only frees the name before the TTL does.
+// A release ends the lease locally first, and only then tells the cluster. In the other order, the
+// next holder could start while this one still believes that it holds the lease (S47, S48). The
+// request is therefore not needed for safety. It only frees the name before the TTL does. (S47 and
+// S48 are counterexamples in docs/design/protocol-rationale.md.)
+//
+// A lease settles once the client has no more requests to send for it. Its outcome is then the result
+// of every call of Release. A withdrawal cancels an acquire, and releases the lease if that was
+// granted. A broken lease is one that an operator has revoked. Its name stays reserved until it is
+// released or expires.
 
 // Release ends the lease immediately and notifies the cluster. ctx limits only the wait for the
 // response: the client keeps retrying in the background until the lease would have expired. Do not
@@ -24,7 +30,8 @@ import (
 // ErrUnknownOutcome and ctx's cause. A broken lease is released normally, but the error still matches
 // ErrLost.
 func (l *Lease) Release(ctx context.Context) error {
-	_, err := l.releaseAndWait(ctx, leases.ID{})
+	var noSuccessor leases.ID
+	_, err := l.releaseAndWait(ctx, noSuccessor)
 	return err
 }
 
@@ -48,7 +55,7 @@ func (l *Lease) releaseAndWait(ctx context.Context, to leases.ID) (transferred b
 	if err != nil {
 		return false, fmt.Errorf("release: %w", err)
 	}
-	if l.tracking == nil { // it was released on the direct path, so it will never be tracked
+	if l.tracking == nil { // a member in this process has released it at once; see directPath
 		return false, nil
 	}
 
@@ -112,6 +119,7 @@ func (r *releaseCall) begin() (send bool, err error) {
 		}
 	}
 
+	// Stop the renewals and the work, unless the lease's end has done so already.
 	r.unresolved = l.unresolved
 	if alreadyEnded {
 		l.settle()
@@ -119,6 +127,7 @@ func (r *releaseCall) begin() (send bool, err error) {
 		l.finish()
 	}
 
+	// There is nothing to release if the lease has ended and its name is no longer reserved.
 	if !l.releasing {
 		err := l.holder.Err()
 		if errors.Is(err, leases.ErrExpired) {
@@ -234,7 +243,8 @@ func (r *releaseCall) send(ctx context.Context, s leases.Session) error {
 	return nil
 }
 
-// record takes the result of a try, and returns nil if this or an earlier try ended the lease.
+// record takes the result of a try, and returns nil if this or an earlier try ended the lease. A
+// retry of a release that has worked is rejected as not held, which must not be reported as a loss.
 func (r *releaseCall) record(err error) error {
 	notHeld, _ := errors.AsType[*leases.NotHeldError](err)
 
@@ -290,6 +300,9 @@ func (l *Lease) withdraw(unresolved bool) (held bool) {
 	defer l.mu.Unlock()
 
 	before := l.holder.Stage()
+
+	// The cluster may have a lease if a request has no response, or if a grant has arrived and either
+	// awaits the renewal that confirms it or has ended only on this side.
 	mayBeGranted := unresolved || before == holder.Confirming || l.holder.NeedsRelease()
 
 	withdrawn := l.holder.Withdraw(errWithdrawn)

@@ -70,7 +70,8 @@ func newRenewer(c *Client) *renewer {
 	return r
 }
 
-// currentInterval returns the time between renewals, which the cluster may have asked to shorten.
+// currentInterval returns the time between renewals, which the cluster may have asked to shorten. It
+// is never shortened below a tenth of the TTL.
 func (l *Lease) currentInterval() time.Duration {
 	if early := time.Duration(l.sessions.renewInterval.Load()); early > 0 {
 		return min(l.renewInterval, max(early, l.req.TTL/10))
@@ -81,6 +82,7 @@ func (l *Lease) currentInterval() time.Duration {
 // renewDelay returns the delay between sending a successful request and the next renewal.
 func (l *Lease) renewDelay() time.Duration {
 	d := l.currentInterval()
+	// The jitter only shortens the delay, so it never uses up the margin for an outage.
 	return d - rand.N(d/10)
 }
 
@@ -247,9 +249,10 @@ func (r *renewer) connect(ctx context.Context, b renewBatch, timeout time.Durati
 }
 
 // merge puts off a batch that has waited for a session, so that it forms one batch with all others
-// that did. That matters in fallback mode, where each batch may need a request for every shard of the
-// arbiter. It returns false if the batch was already put off since its last try, because merging has
-// no backoff and could otherwise repeat forever.
+// that did. That matters in fallback mode, where the leases are divided among the shards of an
+// external store, and each batch may need a request for every shard. It returns false if the batch
+// was already put off since its last try, because merging has no backoff and could otherwise repeat
+// forever.
 func (r *renewer) merge(batch []*Lease) bool {
 	at := r.client.clock.Now().Add(mergeDelay)
 	r.mu.Lock()
@@ -267,6 +270,7 @@ func (r *renewer) merge(batch []*Lease) bool {
 }
 
 // ready returns the leases that may be sent now, and reschedules the rest unless they have ended.
+// Each lease's holder, the state machine that knows whether it is still valid, decides.
 func (r *renewer) ready(b renewBatch) (included []*Lease) {
 	for _, l := range b.leases {
 		event := (*holder.Holder).Renew
@@ -352,8 +356,9 @@ func (r *renewer) applyResults(epoch uint32, sent clock.Instant, included []*Lea
 	return reclaims
 }
 
-// reclaimEpoch returns the epoch in which to reclaim l. It returns false unless err reports a takeover
-// later than sentEpoch and l can still be reclaimed.
+// reclaimEpoch returns the epoch in which to reclaim l. It returns false unless err reports a
+// takeover later than sentEpoch and l can still be reclaimed. sentEpoch is 0 for a renewal. Requiring
+// a later epoch keeps a refused reclaim from being repeated without a backoff.
 func (l *Lease) reclaimEpoch(err error, sentEpoch uint32) (uint32, bool) {
 	grace, ok := errors.AsType[*leases.GraceError](err)
 	if !ok || grace.Epoch <= sentEpoch {
@@ -380,7 +385,7 @@ func (r *renewer) logTakeover(b renewBatch) {
 func (r *renewer) renewed(l *Lease, sent clock.Instant) {
 	action := l.step(func(h *holder.Holder, now clock.Instant) holder.Action { return h.Renewed(sent, now) })
 	if action == holder.Send {
-		r.scheduleRetry(l, sent) // the response was too late to confirm the grant
+		r.scheduleRetry(l, sent) // a new grant needs one prompt renewal, and this was too late
 		return
 	}
 	r.scheduleNext(l, sent)

@@ -64,8 +64,10 @@ func (r *retrier) run(ctx context.Context, try func(limit time.Duration) (done b
 			return err
 		}
 
-		// The error of a try that ctx cut short, or that had little time, says less than an earlier one.
-		// See withSlowRetry for the exception.
+		// Decide whether this error replaces the one that is reported when ctx ends. A try that ctx
+		// cut short says nothing. One that began near the deadline counts only if there is nothing
+		// better. But the first two tries of a slow call always count if they give advice (see
+		// withSlowRetry).
 		advises := r.slow && failures <= 1 && hasNextStep(err)
 		nothingBetter := failures == 0 || r.lastErr == nil
 		worthKeeping := !late || nothingBetter
@@ -75,7 +77,7 @@ func (r *retrier) run(ctx context.Context, try func(limit time.Duration) (done b
 		}
 
 		c.log.Debug("retrying", "op", r.op, "try", failures, "err", err)
-		if r.received {
+		if r.received { // the stream worked, so any outage starts only now
 			failing = outage{}
 		} else if ctx.Err() == nil && failing.shouldWarn(start, c.clock.Now()) {
 			c.log.Warn("waiting for the cluster; retrying", "op", r.op, "err", err)
@@ -191,11 +193,11 @@ func withRetry[T any](
 	return retryCall(ctx, &retrier{client: c, op: op}, call)
 }
 
-// withSlowRetry is withRetry for a request that may make many calls to the arbiter. The first try
-// still has a short timeout, in case only its node has a slow link. Later tries get maxTryTimeout, so
-// that they are not abandoned halfway, and rely on the transport to detect a hung node. Such a try
-// may last until ctx ends. The error of the first or second is reported even then, if it says what to
-// do.
+// withSlowRetry is withRetry for a request that may make many calls to the arbiter, the cluster's
+// external store. The first try still has a short timeout, in case only its node has a slow link.
+// Later tries get maxTryTimeout, so that they are not abandoned halfway, and rely on the transport to
+// detect a hung node. Such a try may last until ctx ends. The error of the first or second is
+// reported even then, if it says what to do.
 func withSlowRetry[T any](ctx context.Context, c *Client, op string, call func(context.Context) (T, error)) (T, error) {
 	return retryCall(ctx, &retrier{client: c, op: op, slow: true}, call)
 }

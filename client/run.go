@@ -21,6 +21,7 @@ const releaseTimeout = 10 * time.Second
 // matches [leases.ErrLost], because f may have overlapped with the next holder. Run waits up to 10s
 // for the release. If that fails, it logs a warning and leaves the lease to expire.
 func (c *Client) Run(ctx context.Context, name string, f func(context.Context) error, opts ...LeaseOption) (err error) {
+	// Unlike a lease from Acquire, this one is not released by Close, but renewed until f returns.
 	l, err := c.acquireForWork(ctx, name, opts)
 	if err != nil {
 		return err
@@ -29,6 +30,8 @@ func (c *Client) Run(ctx context.Context, name string, f func(context.Context) e
 	work, cancel := mergeCancel(l.Context(), ctx)
 	defer cancel()
 
+	// The release ends the lease's context before it sends its request, so any work that is left is
+	// told to stop before the next holder can start.
 	defer func() { // also runs on panic and Goexit
 		err = c.releaseAfterWork(ctx, l, err)
 	}()
@@ -38,9 +41,13 @@ func (c *Client) Run(ctx context.Context, name string, f func(context.Context) e
 // releaseAfterWork releases l, even if ctx has ended. It returns workErr, to which it adds
 // leases.ErrLost if the lease had ended before the release.
 func (c *Client) releaseAfterWork(ctx context.Context, l *Lease, workErr error) error {
+	// withTimeout gives the context a cause that names the timeout, for the log.
 	ctx, cancel := withTimeout(context.WithoutCancel(ctx), releaseTimeout)
 	defer cancel()
 
+	// Release reports a loss that happened at any time before it. If the work has released the lease
+	// itself, this call returns the same result as that one. ErrExpired is the loss by a missed
+	// deadline.
 	releaseErr := l.Release(ctx)
 	if releaseErr == nil {
 		return workErr

@@ -78,6 +78,8 @@ func (h hiddenAPI) AbandonRun(ctx context.Context, l clienthook.Lease, key strin
 	// The response to the start may have been lost, so read the attempt's number from the record.
 	page, err := backend.List(ctx, runs.ListRequest{Lease: l.Name(), Key: key, Limit: 1})
 	for _, run := range page.Runs {
+		// Each grant has its own token, so this finds the attempt that was started under l. A retry
+		// of an interrupted attempt is left alone, because that earlier one may have done the work.
 		ownOpenAttempt := run.Token == l.Token() && run.FinishedAt.IsZero()
 		if ownOpenAttempt && run.Previous != runs.Interrupted {
 			_, err = backend.Finish(ctx, holderOf(l, key), run.Attempt, runs.Result{Failed: true, Abandoned: true})
@@ -138,6 +140,8 @@ func (h hiddenAPI) GetRun(ctx context.Context, name, key string) (runs.Run, erro
 		return run, err
 	}
 
+	// A completed key has nothing left to hold up. Neither has a skipped or canceled one during an
+	// operator's pause.
 	finalDespitePause := run.Outcome.Final() && page.Pause.Manual
 	if run.Outcome == runs.Completed || finalDespitePause {
 		return run, nil

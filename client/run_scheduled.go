@@ -25,7 +25,7 @@ func (c *Client) RunScheduled(
 	ctx context.Context, name string, s *runs.Schedule, f func(context.Context, runs.Run) error, opts ...LeaseOption,
 ) (run runs.Run, ran bool, err error) {
 	started := time.Now()
-	if warning := s.ZoneWarning(started, false); warning != "" {
+	if warning := s.ZoneWarning(started, ignoreHostZone); warning != "" {
 		c.log.Warn("check the job's schedule", "lease", name, "err", warning)
 	}
 

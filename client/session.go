@@ -23,6 +23,9 @@ import (
 // But if all clients leave a node that is only busy, their reconnections make the overload worse.
 // Timeouts are therefore a small part of the TTL, and grow while there are signs of load or of a slow
 // network.
+//
+// In fallback mode, the node stores the leases in shards of the arbiter, an external store. A slow
+// renewal then need not mean a hung node (fallback.go).
 
 const (
 	// maxRequestTimeout limits the wait for a response before the client tries another node. A hung
@@ -61,7 +64,9 @@ func backoff(n int, limit time.Duration) time.Duration {
 	return retry.FullJitter(n-1, backoffBase, min(backoffCap, limit))
 }
 
-// isDefinite reports whether err is the server's decision, as opposed to a transient failure.
+// isDefinite reports whether err is the server's decision, as opposed to a transient failure. That
+// includes success, the final errors, and refusals that may pass: the name is held, a limit is
+// reached, or the cluster grants nothing during the grace period after a failover.
 func isDefinite(err error) bool {
 	if isFinal(err) || aboveCeiling(err) {
 		return true
@@ -245,8 +250,9 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 		k.busyUntil = time.Now().Add(busyPeriod)
 	}
 
+	const noRenewalYet = 0
 	k.setDirect(s)
-	k.setRenewInterval(s, 0)
+	k.setRenewInterval(s, noRenewalYet)
 	k.fallback.Store(newFallbackCalls(s))
 	c.log.Debug("connected", "node", s.Info().Node)
 }
@@ -365,6 +371,10 @@ func (k *sessionKeeper) callUntilFinal(ctx context.Context, d time.Duration, r r
 // adjustTimeout doubles d for each recent timeout, so that a slow network is not mistaken for a hung
 // node forever. It allows up to 3*d while a node with many clients may be busy. If they all gave up,
 // their new sessions would keep it too busy to renew any lease.
+//
+// For example, a d of 500ms becomes 1s after one timeout, 2s after two, and then stays at
+// maxRaisedTimeout. At a busy node, the extra time is limited by ReconnectTime, the node's estimate
+// of how long its clients need to reconnect.
 func (k *sessionKeeper) adjustTimeout(d time.Duration) time.Duration {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -430,7 +440,7 @@ func (k *sessionKeeper) recordFailure(s leases.Session, err error, inTime bool) 
 // onTimeout discards s because its node may be hung.
 func (k *sessionKeeper) onTimeout(s leases.Session, after time.Duration) {
 	if !k.keepsForRenewals(s) {
-		k.end(s, timeoutError(after), 1)
+		k.end(s, timeoutError(after), oneTimeout)
 	}
 }
 
@@ -439,15 +449,20 @@ func timeoutError(after time.Duration) error {
 }
 
 // discard closes s, so that the next request opens a new session.
-func (k *sessionKeeper) discard(s leases.Session, reason error) { k.end(s, reason, 0) }
+func (k *sessionKeeper) discard(s leases.Session, reason error) { k.end(s, reason, noTimeouts) }
+
+// What the end of a session adds to sessionKeeper.timeouts.
+const (
+	noTimeouts = 0
+	oneTimeout = 1
+)
 
 // end closes s if it is still the current session. Concurrent failures therefore count only once.
-// timeouts is 1 if s timed out, and otherwise 0.
+// timeouts is oneTimeout if s timed out, and otherwise noTimeouts.
 func (k *sessionKeeper) end(s leases.Session, reason error, timeouts int) {
 	k.mu.Lock()
 	if k.session != s {
 		k.mu.Unlock()
-
 		return
 	}
 

@@ -166,7 +166,10 @@ func (p *Publisher) Publish(ctx context.Context, payload []byte, opts ...Publish
 	if unconfirmed, ok := errors.AsType[*peers.UnconfirmedError](err); ok {
 		receipt = unconfirmed.Receipt
 	}
-	if receipt.Dot.IsZero() { // it may still arrive, so later messages need a separate sequence
+
+	// Without a dot, the message is not known to be stored. It may still arrive, so later messages
+	// need a separate sequence of IDs.
+	if receipt.Dot.IsZero() {
 		p.resetID()
 		return Position{}, err
 	}

@@ -12,10 +12,11 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// This file is the client's side of docs/design/admission.md. After a failover, the members need their
-// CPU for the TLS handshakes of lease holders. A new client has had no session, so it has no lease to
-// lose, and yields to them. A member can turn it away in two ways: it refuses the handshake while it
-// is busy, or the session if the cluster has reached its limit of clients.
+// This file is the client's side of docs/design/admission.md. After a failover, the members need
+// their CPU for the TLS handshakes of lease holders. A new client has had no session, the stream over
+// which leases are acquired, so it has no lease to lose, and yields to them. A member can turn it
+// away in two ways: it refuses the handshake while it is busy, or the session if the cluster has
+// reached its limit of clients.
 //
 // A new client waits for one busy member instead of dialing them all, and stays away for a while if
 // that member refuses its handshake. After several refusals, it does so whenever it cannot open a
@@ -46,6 +47,7 @@ func (a admissionBackoff) recentFailures() int {
 
 // isNew reports whether c has DialConfig.NewClient, and has had no session.
 func (c *Conn) isNew() bool {
+	// Dial stores NoTicket for a new client, and its first session replaces that.
 	ticket := c.ticket.Load()
 	return ticket != nil && *ticket == admission.NoTicket
 }
@@ -189,6 +191,7 @@ func (c *Conn) backOff(err error) {
 	// Close the failed links that have no users, or gRPC would keep dialing them. That happens in other
 	// goroutines, because the caller may be the dial of one of them.
 	for key, l := range c.links {
+		// A replacement is a second dial to the same load balancer (balancer.go).
 		if next := l.replacement.Load(); next != nil && next.refused() {
 			if taken := l.replacement.CompareAndSwap(next, nil); taken {
 				c.running.Go(next.close)

@@ -82,6 +82,9 @@ func (c *Conn) callAnyNode(ctx context.Context, req anyNodeCall) error {
 
 	var result error // of the node that ended the search
 	outcomeUnknown := false
+
+	// The function returns an error to try the next node, and nil to end the search. A final error
+	// therefore leaves through result.
 	_, err := c.walk(ctx, s, func(ctx context.Context, l *link, _ *search) error {
 		// Verify first, to avoid writing to another cluster.
 		err := c.verifyCluster(ctx, l)
@@ -90,7 +93,8 @@ func (c *Conn) callAnyNode(ctx context.Context, req anyNodeCall) error {
 			outcomeUnknown = outcomeUnknown || errors.Is(err, leases.ErrUnknownOutcome)
 		}
 		if err != nil && !req.final(err) {
-			c.recordAnyNodeResult(l.addr, false)
+			const stay = false
+			c.recordAnyNodeResult(l.addr, stay)
 			return err
 		}
 
@@ -99,7 +103,8 @@ func (c *Conn) callAnyNode(ctx context.Context, req anyNodeCall) error {
 			return err
 		}
 
-		// If this node cannot reach the arbiter, the next call starts at another, which may.
+		// If this node cannot reach the arbiter, the external store that some of these calls need,
+		// the next call starts at another, which may.
 		c.recordAnyNodeResult(l.addr, !peers.NeedsArbiter(err))
 		result = err
 		return nil
@@ -118,7 +123,7 @@ func (c *Conn) newAnyNodeSearch() *search {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	s := newSearch(rotated(c.addrs, c.anyNodeStart), c.anyNodeFirst, "")
+	s := newSearch(rotated(c.addrs, c.anyNodeStart), c.anyNodeFirst, avoidNone)
 	s.wanted = "available node"
 	c.anyNodeFirst = ""
 	return s

@@ -51,13 +51,15 @@ func (a attempt) run(ctx context.Context, visit visitor) *searchResult {
 	try, cancel := withTimeout(ctx, s.timeoutFor(ctx, l.addr))
 	defer cancel()
 
+	// The wait for the link can end without a call in three ways: a busy member holds back the
+	// handshake, another address connects first, or this one has been silent for too long.
 	dial := a.connect(try)
 	if a.isHeldBack() {
 		return a.awaitAdmission(ctx)
 	}
 	if dial.faster != "" {
 		s.postpone(l.addr, dial.faster)
-		c.releaseLink(l, false)
+		c.releaseLink(l, keepLink)
 		return nil
 	}
 	if dial.gaveUpAfter > 0 {
@@ -68,7 +70,8 @@ func (a attempt) run(ctx context.Context, visit visitor) *searchResult {
 		return a.finish(try, failure{err: err, timedOut: true})
 	}
 
-	// A slow call gets more time once it is connected, because the probes detect a frozen node.
+	// A call that is expected to be slow gets more time once it is connected, because the health
+	// checks in call detect a frozen node.
 	if s.slow && l.ready() && !s.isFrozen(l.addr) {
 		try, cancel = withTimeout(ctx, arbiterTimeout)
 		defer cancel()
@@ -83,8 +86,9 @@ func withTimeout(ctx context.Context, d time.Duration) (context.Context, context
 	return context.WithTimeoutCause(ctx, d, fmt.Errorf("timed out after %v", d.Round(time.Millisecond)))
 }
 
-// isHeldBack reports whether a busy member has queued or refused the handshake of a new client. Such
-// a client holds no lease, so it does not go on to other members (see admission.go).
+// isHeldBack reports whether a busy member has queued or refused the handshake of a new client, which
+// is one that has had no session. It holds no lease, so it does not go on to other members (see
+// admission.go).
 func (a attempt) isHeldBack() bool {
 	if !a.conn.isNew() {
 		return false
@@ -175,15 +179,18 @@ func (a attempt) finish(try context.Context, f failure) *searchResult {
 	a.recordOnLink(f.err != nil && connected, expired)
 
 	if f.err == nil {
-		c.releaseLink(l, false)
+		c.releaseLink(l, keepLink)
 		return &searchResult{addr: l.addr}
 	}
 
+	// A link that has failed is replaced. A connected one is replaced only after a timeout that may
+	// be the connection's fault, as opposed to the node's load.
 	redial := l.needsRedial(expired && c.suspect(l))
 
-	// Two kinds of rejection may be temporary, so the caller must retry them. A new connection will
-	// present the client's new name. And if a token has worked before, the next may just be late, or
-	// only this member's issuers may be wrong.
+	// Two kinds of rejection may be temporary, so the caller must retry them. If the client's
+	// certificate has a new name since the link connected, a new connection will present it. And if
+	// an OIDC token has worked before, the next may just be late, or only this member's issuers may
+	// be wrong.
 	if errors.Is(f.err, leases.ErrDenied) && c.hasOldName(l) {
 		f.err = errs.Errorf(leases.ErrUnavailable, "%v", f.err)
 		redial = true
@@ -199,6 +206,8 @@ func (a attempt) finish(try context.Context, f failure) *searchResult {
 		return &searchResult{addr: c.afterClientLimit(l.addr), err: f.err}
 	}
 
+	// Classify the failure for the search's error: the node's own response, or an address that stayed
+	// silent without any error from the dial.
 	f.addr = l.addr
 	f.responded = connected && !expired
 	if expired && errors.Is(f.err, leases.ErrUnavailable) && l.lastErr.Load() == nil {
@@ -230,10 +239,12 @@ func (a attempt) recordOnLink(failed, expired bool) {
 		return
 	}
 
-	// After its first rejection, reopen asks the member again, which may then hold the request. A
-	// member that keeps rejecting calls may be cut off from the others.
+	// One rejection is tolerated, because Conn.reopen then asks the member again, which may hold the
+	// request until a node serves. A member that keeps rejecting calls may be cut off from the
+	// others.
 	rejectedBefore := l.rejected.Swap(true)
 	if rejectedBefore && time.Since(l.created) > rebalanceAfter {
-		a.conn.rebalance(l, 0)
+		const noLag = 0 // only a dialRace measures how late its timers are
+		a.conn.rebalance(l, noLag)
 	}
 }

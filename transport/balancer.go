@@ -16,7 +16,7 @@ const dialSteps = 8
 
 // twinSuffix makes a second name for a load balancer's address. A Conn has one link, or gRPC
 // connection, per name. So with two names, a session can use one connection to the balancer while
-// another stands by (see standby.go).
+// another stands by for the next session (see standby.go).
 const twinSuffix = "#2"
 
 // twin returns the other name of addr.
@@ -59,7 +59,7 @@ func (c *Conn) rebalance(l *link, lag time.Duration) (ready bool) {
 	pooled := c.links[l.addr] == l
 	if !pooled || ready || !c.replacementIsDue(l, previous, lag) {
 		c.mu.Unlock()
-		return pooled && ready
+		return pooled && ready // acquireLink switches to the replacement only for a link in the pool
 	}
 
 	next, err := c.newLink(l.addr)
@@ -78,8 +78,9 @@ func (c *Conn) rebalance(l *link, lag time.Duration) (ready bool) {
 // replacementIsDue reports whether to start another dial to replace l. previous is the replacement
 // that has not connected yet, or nil. The caller must hold mu.
 func (c *Conn) replacementIsDue(l, previous *link, lag time.Duration) bool {
-	// On a busy machine, a dial is slow without any fault, and starting it again would keep the machine
-	// busy. With few clients, the estimate is 0, and there is no such allowance.
+	// On a busy machine, a dial is slow without any fault, and starting it again would keep the
+	// machine busy. The allowance is limited by the node's estimate of how long its clients need to
+	// reconnect. With few clients that is 0, and there is none.
 	slack := min(dialSteps*lag, c.reconnect.estimate, maxHandshakeWait)
 	if time.Since(l.created) < slack || !c.mayBalance(l.addr) || l.queued() {
 		return false
@@ -88,6 +89,8 @@ func (c *Conn) replacementIsDue(l, previous *link, lag time.Duration) bool {
 		return true
 	}
 
+	// Give up on the previous replacement once it has had its time, unless a busy member has queued
+	// its handshake.
 	limit := directTimeout
 	if c.cfg.TLS != nil && previous.conn.Load() != nil {
 		limit = redialAfter // its handshake has reached a member

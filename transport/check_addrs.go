@@ -52,6 +52,8 @@ func (a *addrCheck) result() error {
 // members. It waits up to 1s for them. It asks silent ones again in the background, so the result may
 // change. All calls share one check. A call that has waited a quarter of ctx's time for it returns nil.
 func (c *Conn) CheckAddrs(ctx context.Context) error {
+	// One address or a configured cluster ID leaves no choice of cluster. Direct marks a member's
+	// Conn for forwarding, whose addresses come from its own cluster.
 	if len(c.cfg.Addrs) == 1 || !c.cfg.Cluster.IsZero() || c.cfg.Direct {
 		return nil
 	}
@@ -86,7 +88,7 @@ func (a *addrCheck) start() {
 	if started := a.started.Swap(true); started {
 		return
 	}
-	if !a.conn.enter() {
+	if !a.conn.enter() { // adds to running, which Close waits for
 		return
 	}
 
@@ -112,7 +114,8 @@ func (a *addrCheck) run() {
 			mixedAt = time.Now()
 		}
 
-		// A silent address clears an earlier error only after some time, since its cluster may return.
+		// A silent address clears an earlier error only after some time, since its cluster may
+		// return. If there has been no error, mixedAt is zero, which counts as long ago.
 		if mixed || allAgree || time.Since(mixedAt) > forgetClusterAfter {
 			a.err.Store(&err)
 		}
@@ -188,10 +191,13 @@ func (a *addrCheck) clusterAt(ctx context.Context, addr string) string {
 	defer l.close()
 
 	// Ignore the error, because the response of another cluster comes with one.
-	resp, _ := c.nodeStatus(ctx, l, "")
+	resp, _ := c.nodeStatus(ctx, l, noLease)
 	view := resp.GetCluster()
+
+	// A member that neither serves nor knows a leader cannot lead a client to a lease. It may be left
+	// over from a cluster that was replaced.
 	if !view.GetServing() && view.GetLeader() == "" {
-		return "" // no response, or a member like one that is left from a replaced cluster
+		return "" // also if there was no response
 	}
 	return view.GetCluster()
 }

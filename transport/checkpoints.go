@@ -19,8 +19,9 @@ import (
 // The members replicate it outside Raft, so each call tries the members in turn until one serves it
 // (anynode.go).
 //
-// A write returns a receipt once the requested members have confirmed it. A read is complete if it has
-// reached enough members to see every confirmed write.
+// A write returns a receipt once the requested members have confirmed it. A read is complete if it
+// has reached enough members to see every confirmed write. The arbiter, an external store, records
+// how far a key has been written, so that a read can also detect that the members have lost writes.
 type checkpointBackend struct{ *Conn }
 
 var _ checkpoints.Backend = checkpointBackend{}
@@ -49,8 +50,8 @@ func (c checkpointBackend) Put(ctx context.Context, p checkpoints.Put, want peer
 }
 
 // restoreContext completes the receipt in err, for a write that was stored but not confirmed. The
-// member leaves out the receipt's causal context if that is too long for an error. next computes it
-// from the write's ID.
+// member leaves out the receipt's causal context, the set of writes that the writer has now seen, if
+// that is too long for an error. next computes it from the write's ID.
 func restoreContext(err error, next func(vclock.Dot) vclock.Context) error {
 	unconfirmed, ok := errors.AsType[*peers.UnconfirmedError](err)
 	if !ok {
@@ -159,7 +160,8 @@ func (c checkpointBackend) List(ctx context.Context, list checkpoints.ListReques
 // Watch implements checkpoints.Backend. If the node fails, it returns leases.ErrUnavailable and the
 // next Watch uses another node.
 func (c checkpointBackend) Watch(ctx context.Context, prefix string, on func(*checkpoints.View) error) error {
-	if err := leases.ValidateList(prefix, "", 1); err != nil { // only the prefix can be invalid
+	const after, limit = "", 1 // valid values, so that only the prefix is checked
+	if err := leases.ValidateList(prefix, after, limit); err != nil {
 		return err
 	}
 

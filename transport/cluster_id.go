@@ -62,7 +62,9 @@ func (c *Conn) pinnedCluster() []byte {
 // verifyCluster checks that l leads to the pinned cluster, pinning it if necessary. It also learns
 // the members' addresses from the response.
 func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
-	// Read the count first, so that a reconnection during the request is verified again.
+	// Read the count first, so that a reconnection during the request is verified again. If no dial
+	// has begun since the last verification, the link still has the same connection, and so leads to
+	// the same node.
 	dial := l.dials.Load()
 	if l.verifiedDial.Load() == dial && c.pinnedCluster() != nil {
 		return nil
@@ -71,7 +73,7 @@ func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 	// With the headers of a forwarded call, the leader would respond in place of the member.
 	md, _ := metadata.FromOutgoingContext(ctx)
 	md.Delete(wire.ForwardHeader)
-	resp, err := c.nodeStatus(metadata.NewOutgoingContext(ctx, md), l, "")
+	resp, err := c.nodeStatus(metadata.NewOutgoingContext(ctx, md), l, noLease)
 	if err != nil {
 		return err
 	}
@@ -98,10 +100,10 @@ func (c *Conn) verifyCluster(ctx context.Context, l *link) error {
 	return nil
 }
 
-// verifyUnknown verifies the cluster before a call is sent to an address that is in doubt. That is
-// an address that only a member has named, or any address until the pinned cluster has responded.
-// Verifying afterwards would be too late: another cluster could have taken a domain for the call,
-// or ended the search with its own limits.
+// verifyUnknown verifies the cluster before a call is sent to an address that is in doubt. That is an
+// address that only a member has named, or any address until the pinned cluster has responded.
+// Verifying afterwards would be too late: another cluster could have made one of its members the
+// delegate, which grants the names in the call's domain, or ended the search with its own limits.
 func (c *Conn) verifyUnknown(ctx context.Context, l *link) error {
 	advertised := c.isAdvertised(l.addr)
 	inDoubt := advertised || !c.reached.Load()

@@ -14,8 +14,9 @@ import (
 	"github.com/coordd/coordd/leases"
 )
 
-// Only the serving node can grant leases. That is the Raft leader, or any member in fallback mode.
-// Names in a domain, such as @jobs/42, are granted by the member that is the domain's delegate.
+// Only the serving node can grant leases. That is the Raft leader, or any member in fallback mode, in
+// which the leases are kept in an external store, the arbiter. Names in a domain, such as @jobs/42,
+// are granted by the member that is the domain's delegate.
 //
 // The simple way to reach those nodes is to dial each address in turn and follow redirects. A search
 // (search.go) does that, over one link, or gRPC connection, per address (link_pool.go). Three

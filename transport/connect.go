@@ -14,6 +14,13 @@ import (
 // timeout at each of its addresses could outlast a lease. The search therefore dials further
 // addresses while one is slow, as in RFC 8305, and moves on to the first that connects. It still
 // sends one request at a time.
+//
+// For example, if a is silent and the search has b and c left, it dials b after 250ms and c 25ms
+// later. If c connects first, the search tries c, and then returns to a.
+//
+// A link is the gRPC connection to one address, and its silence is how long that address has left
+// dials unanswered. An advertised address is one that the client knows only from the members, and not
+// from its configuration. A search keeps those as spares, for after its queue.
 
 const (
 	// connectPoll is how often the dials are checked.
@@ -63,8 +70,9 @@ func (a attempt) connect(ctx context.Context) connectResult {
 			return connectResult{gaveUpAfter: timeout}
 		}
 
-		// There is no race against the leader, because the others would only name it again. If its
-		// address is configured, the call itself can wait. Otherwise directTimeout must still apply.
+		// There is no race against the leader, which a redirect has named, because the others would
+		// only name it again. If its address is configured, the call itself can wait. Otherwise
+		// directTimeout must still apply.
 		if l.addr != s.leader {
 			if faster, done := race.step(polls); done {
 				return connectResult{faster: faster}
@@ -166,12 +174,14 @@ func (r *dialRace) wait(ctx context.Context, state connectivity.State, polls int
 
 	// A timer runs ahead of the goroutines that have network input. Let those finish their dials.
 	runtime.Gosched()
+
+	// Keep the worst recent delay, and let it fade by half on each poll.
 	r.lag = max(r.lag/2, time.Since(due))
 }
 
 // close releases the other links. Those to known addresses stay in the pool, and keep connecting.
 func (r *dialRace) close() {
 	for _, other := range r.others {
-		r.conn.releaseLink(other, false)
+		r.conn.releaseLink(other, keepLink)
 	}
 }

@@ -11,6 +11,9 @@ import (
 //
 // These addresses are less dependable. They are valid in the members' network, and in the client's
 // they may be unreachable or belong to another cluster.
+//
+// A link is the gRPC connection to one address. A domain is a group of names that one member grants,
+// and has its own session. The empty domain stands for all other names.
 
 const (
 	// maxMembers limits the discovered addresses.
@@ -19,8 +22,8 @@ const (
 	discoveryDelay = 5 * time.Second
 )
 
-// learnMembers replaces the discovered addresses with a list from the pinned cluster, and closes the
-// unused links to former members. It may modify addrs.
+// learnMembers replaces the discovered addresses with a list from the pinned cluster, which is the
+// only one that c uses, and closes the unused links to former members. It may modify addrs.
 func (c *Conn) learnMembers(addrs []string) {
 	addrs = without(addrs, "")
 	if len(addrs) == 0 || c.cfg.Direct {
@@ -86,6 +89,10 @@ func (c *Conn) discovered(domain string) []string {
 	r := &c.reconnect
 	o := r.outages[domain]
 	crowded := r.manyClients() && o.link != nil && c.dependsOnBalancer(o.link.addr)
+
+	// Within that time, the balancer comes first if it is connected again, or if the session timed
+	// out. The outage o is the time since the domain's session ended, and o.link is the link that it
+	// used.
 	balancerFirst := false
 	if crowded && time.Since(o.began) < discoveryDelay {
 		balancerFirst = r.timedOut(o) || c.connected(o.link.addr)
@@ -99,8 +106,8 @@ func (c *Conn) discovered(domain string) []string {
 	for _, addr := range c.members {
 		switch {
 		case slices.Contains(c.cfg.Addrs, addr): // the search has it already
-		case crowded && c.dialIsOverdue(addr):
-		case balancerFirst && !c.connected(addr):
+		case crowded && c.dialIsOverdue(addr): // probably unreachable from here
+		case balancerFirst && !c.connected(addr): // it would need a dial
 		default:
 			addrs = append(addrs, addr)
 		}

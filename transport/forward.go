@@ -54,7 +54,9 @@ func (c *Conn) forwarding(visit visitor) visitor {
 			return err
 		}
 
-		// Pin this member's cluster now. The address that it names may lead to another from here.
+		// If the client has not chosen a cluster yet, pin this member's now, so that all others are
+		// rejected. The address that the member names may lead to another cluster from the client's
+		// network.
 		if c.isAdvertised(redirect.Leader) && c.pinnedCluster() == nil {
 			_ = c.verifyCluster(try, l)
 		}
@@ -71,6 +73,7 @@ func (c *Conn) forwarding(visit visitor) visitor {
 			return err
 		}
 
+		// The leader is known to be unreachable, so ask this member to forward the call.
 		s.referrer = ""
 		s.forwarded = true
 		forwardErr := visit(metadata.AppendToOutgoingContext(try, wire.ForwardHeader, "true"), l, s)
@@ -84,7 +87,8 @@ func (c *Conn) forwarding(visit visitor) visitor {
 	}
 }
 
-// callerGaveUp reports whether an attempt was canceled, and not because its node failed a probe.
+// callerGaveUp reports whether an attempt was canceled, and not because its node failed a health
+// check (see attempt.call).
 func callerGaveUp(try context.Context) bool {
 	return try.Err() == context.Canceled && context.Cause(try) != errFrozen
 }

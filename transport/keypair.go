@@ -46,7 +46,7 @@ type keyPair struct {
 	mu       sync.Mutex        // guards the fields below
 	loaded   *tls.Certificate  // the certificate in use; only reload sets it, and may read it without mu
 	roots    *x509.CertPool    // the CAs that were accepted together with loaded
-	expiring *x509.Certificate // the first in the chain of loaded to expire
+	earliest *x509.Certificate // the first in the chain of loaded to expire
 	trusted  bool              // some loaded certificate has had a chain to its roots
 	readErr  error             // the result of the last attempt to load the files
 	hung     bool              // the files have not responded for hungAfter
@@ -67,7 +67,7 @@ func (k *keyPair) current() (*tls.Certificate, error) {
 
 	k.hung = running > hungAfter
 
-	err := checkChainValidity(k.loaded.Leaf, k.expiring)
+	err := checkChainValidity(k.loaded.Leaf, k.earliest)
 	if err == nil {
 		return k.loaded, nil
 	}
@@ -141,7 +141,7 @@ func (k *keyPair) replace(cert *tls.Certificate) error {
 
 	k.loaded = cert
 	k.roots = roots
-	k.expiring = expiring
+	k.earliest = expiring
 	k.trusted = k.trusted || chainErr == nil
 	k.trustedCAs = trustDigest(k.ca.certs)
 	k.rootCA = rootDigest(cert, k.ca.certs)
@@ -213,6 +213,7 @@ func firstToExpire(cert *tls.Certificate, roots *x509.CertPool) (*x509.Certifica
 		Intermediates: x509.NewCertPool(),
 		KeyUsages:     []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	}
+	// Judge a certificate that is not valid yet as of its start, so that its chain is still found.
 	if time.Now().Before(cert.Leaf.NotBefore) { // the issuer's clock is ahead
 		opts.CurrentTime = cert.Leaf.NotBefore
 	}

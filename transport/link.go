@@ -123,6 +123,7 @@ func (l *link) refused() bool {
 
 // quiet reports whether the node has sent nothing for redialAfter, or l is abandoned.
 func (l *link) quiet() bool {
+	// Both terms are ages of the link: now, and at the last read.
 	return time.Since(l.created)-time.Duration(l.lastRead.Load()) >= redialAfter
 }
 

@@ -44,6 +44,9 @@ func (c *Conn) newLink(addr string) (*link, error) {
 	return l, nil
 }
 
+// keepLink is the discard argument of releaseLink for a caller that has found no fault with the link.
+const keepLink = false
+
 // acquireLink returns the link to addr. The caller must call releaseLink.
 func (c *Conn) acquireLink(addr string) (*link, error) { return c.acquireLinkAt(addr, addr) }
 
@@ -51,7 +54,8 @@ func (c *Conn) acquireLink(addr string) (*link, error) { return c.acquireLinkAt(
 // member pauses a connection whose calls it must refuse, which would stall a session's renewals. The
 // caller must call releaseLink.
 func (c *Conn) acquireSessionLink(l *link) *link {
-	// The limit is doubled, because half of the calls may be sessions that are still opening.
+	// admission.OwnCalls is how many calls a member guarantees to each connection. The limit is
+	// doubled, because half of the calls may be sessions that are still opening.
 	c.mu.Lock()
 	crowded := !c.cfg.Direct && l.refs-l.sessions > 2*admission.OwnCalls
 	c.mu.Unlock()
@@ -105,6 +109,8 @@ func (c *Conn) chooseLink(addr string, current *link) (*link, error) {
 		return next, nil
 	}
 
+	// A link is replaced if it is full, or if nobody uses it and its background dial has failed or is
+	// stuck.
 	full := current.refs >= maxLinkUsers
 	failed := current.refs == 0 && current.stale()
 	if !full && !failed {
@@ -168,6 +174,7 @@ func (c *Conn) suspect(l *link) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
+	// A busy node still sends something, so a connection without any recent data may be dead.
 	if l.quiet() {
 		return true
 	}

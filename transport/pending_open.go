@@ -58,13 +58,14 @@ func (c *Conn) openOrResume(
 	}
 
 	select {
+	// The member has opened the session, and this try claims it by passing its event handler.
 	case p.claim <- on:
-	case <-p.done:
+	case <-p.done: // the request has failed
 	case <-ctx.Done():
 		// After a timeout, the caller will try again. After a cancellation, it will not.
 		timedOut := ctx.Err() != context.Canceled
 		if timedOut && c.keepPending(key, p) {
-			return nil, true, key.link.openError(ctx, nil)
+			return nil, true, key.link.openError(ctx, nil) // nil: ctx ended first
 		}
 		p.cancel()
 	}
@@ -94,7 +95,7 @@ func (c *Conn) beginOpen(try context.Context, key pendingKey) *pendingOpen {
 
 		claim := func() func(leases.Event) { return p.awaitClaim(ctx) }
 		p.session, p.err = c.openFor(ctx, key.link, key.id, key.domain, claim)
-		c.releaseLink(key.link, false)
+		c.releaseLink(key.link, keepLink)
 
 		// Closing done under the lock keeps keepPending from storing a request that has ended.
 		c.mu.Lock()
@@ -131,7 +132,8 @@ func (c *Conn) keepPending(key pendingKey, p *pendingOpen) bool {
 	default:
 	}
 
-	// A member acknowledges a request that it holds, so it should have sent something by now.
+	// A member acknowledges a request that it holds, so the link's count of reads should have changed
+	// by now. The estimate is how long the node expects all of its clients to need for reconnecting.
 	acknowledged := key.link.reads.Load() != p.reads
 	silent := !acknowledged && time.Since(p.sent) > min(c.reconnect.estimate, maxUnacknowledged)
 	if silent || !key.link.ready() {

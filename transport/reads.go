@@ -40,8 +40,9 @@ func (c *Conn) List(ctx context.Context, prefix, after string, limit int) (lease
 		return leases.Page{}, err
 	}
 
-	// In fallback mode, a list reads every shard from the arbiter, which is slow. That cannot happen to
-	// a member's own call, because members forward only to a Raft leader or a delegate.
+	// In fallback mode, the leases are in the arbiter, an external store, and a list reads all of its
+	// registers, which is slow. That cannot happen to a member's own call (DialConfig.Direct),
+	// because members forward only to a Raft leader or a delegate.
 	s := c.newSearch(leases.DomainOf(prefix))
 	s.slow = s.domain == "" && !c.cfg.Direct
 

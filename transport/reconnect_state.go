@@ -9,7 +9,9 @@ import "time"
 // client does so at once, and each new connection costs a member a TLS handshake. So standby.go keeps
 // a spare connection to another site, and reopen.go uses these facts to pick one member to ask.
 //
-// An empty address means that there is none.
+// An empty address means that there is none. A domain is a group of names that one member grants, and
+// has its own session. A twin is a second name, and so a second connection, for a load balancer's
+// address.
 type reconnectState struct {
 	// estimate is the latest leases.Info.ReconnectTime: how long the node expects its clients to need
 	// for their handshakes. See manyClients.

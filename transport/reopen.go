@@ -23,10 +23,17 @@ import (
 //
 // The client calls Open repeatedly, with short timeouts. Each call makes one try. reconnectState
 // carries what it has learned to the next, and an outage is the part for one lost session.
+//
+// A link is the gRPC connection to one address. The empty domain stands for the session at the
+// serving node, and any other for one at the member that grants that domain's names. The way in which
+// a session ended matters throughout. If its connection broke, the member has probably restarted, and
+// its site is alive. If the client abandoned it after a timeout, a whole site may be silent, and a
+// load balancer may lead there again.
 
 const (
 	// maxQueueTime is how long a client waits in members' queues before it searches, in case those
-	// members are cut off. With the last wait, it covers a takeover at the defaults.
+	// members are cut off. With the last wait, it covers a takeover, in which the surviving members
+	// replace a lost quorum, at the default settings.
 	maxQueueTime = 8 * time.Second
 	// maxSlowWaits limits those waits behind a load balancer, if a timeout has already used part of
 	// the lease.
@@ -88,7 +95,7 @@ func (c *Conn) reopen(ctx context.Context, id leases.ID, domain string, on func(
 	}
 
 	if domain == "" {
-		c.first = addr
+		c.first = addr // the next search starts here
 	}
 	return s, nil
 }
@@ -112,13 +119,17 @@ func (c *Conn) reopenAddr(id leases.ID, domain string) string {
 		}
 	}
 
+	// Search if there is no standby, or if waiting in members' queues has not helped. The limit on
+	// that wait then starts again.
 	if len(r.standbys) == 0 || o.queuedTooLong() {
 		o.queuedSince = time.Time{}
 		r.setOutage(domain, o)
 		return ""
 	}
 
-	// Ask the connected members in turn, since that needs no handshake.
+	// Ask the connected members in turn, since that needs no handshake. c.first is where the serving
+	// node was last found or said to be, and c.avoid is where the last session ended. Each wait that
+	// times out moves on to the next member.
 	var ready []string
 	for _, addr := range slices.Concat([]string{c.first, c.avoid}, r.standbys, c.members) {
 		if !slices.Contains(ready, addr) && c.canReopenAt(addr, o) {
@@ -140,6 +151,8 @@ func (c *Conn) canReopenAt(addr string, o outage) bool {
 
 	r := &c.reconnect
 	l := c.links[addr]
+
+	// An address other than those of the latest session or redirect must give no reason for doubt.
 	if recent := addr == c.first || addr == c.avoid; !recent {
 		if l.abandoned() && !slices.Contains(r.standbys, addr) {
 			return false // it failed before the last session, and may still be behind a partition
@@ -190,6 +203,8 @@ func (c *Conn) redialAddr(o outage) string {
 		return ""
 	}
 
+	// This keeps mayBalance from dialing yet again while the handshake waits. The tries that follow
+	// soon after do not move the time, or they would put that off indefinitely.
 	if time.Since(r.redialed) > retryAfterTimeout {
 		r.redialed = time.Now()
 	}
@@ -217,11 +232,11 @@ func (c *Conn) reopenFailed(l *link, domain string, try reopenTry) error {
 	addr := l.addr
 
 	switch {
-	case try.silent:
+	case try.silent: // the member may be lost
 		r.redialed = time.Time{} // a balancer may have another backend
 		c.unreachable[addr] = unreachable{err: try.err, until: time.Now().Add(retryAfterTimeout)}
 
-	case try.timedOut:
+	case try.timedOut: // the member seems to be only busy
 		r.recordWait(domain, try)
 
 	case !try.alive: // the connection failed, and the next try uses another standby

@@ -11,9 +11,9 @@ import (
 )
 
 // Most calls need one particular node: the serving node, which grants leases, or the delegate, which
-// grants those of one domain. The client does not know where that is, so it searches. This file
-// chooses each address and its timeout. An attempt connects to that address and makes the call
-// (attempt.go). If all fail, search_error.go explains why.
+// grants those of one domain, such as @jobs/42 in @jobs. The client does not know where that is, so
+// it searches. This file chooses each address and its timeout. An attempt connects to that address
+// and makes the call (attempt.go). If all fail, search_error.go explains why.
 
 // Limits of one search.
 const (
@@ -27,6 +27,12 @@ const (
 
 // maxDelegates limits the cached delegate addresses.
 const maxDelegates = 4096
+
+// noDomain is the domain of the names that are not delegated. The serving node grants those.
+const noDomain = ""
+
+// avoidNone is the avoid argument of newSearch if no address has failed recently.
+const avoidNone = ""
 
 // visitor makes a call at one node of a search. It returns nil if the search is over.
 type visitor func(context.Context, *link, *search) error
@@ -46,7 +52,7 @@ type search struct {
 	timeout      time.Duration // per address; 0 selects tryTimeout and lastTryTimeout
 	fullDeadline bool          // reserve none of the deadline for later addresses
 	long         bool          // reserve only a fifth of it, until a node has responded or timed out
-	slow         bool          // a connected node may use arbiterTimeout while it passes its probes
+	slow         bool          // a connected node may use arbiterTimeout while it passes health checks
 
 	// These order the addresses.
 	queue      []string // addresses still to try, in order
@@ -61,7 +67,7 @@ type search struct {
 	referrer  string   // a member that can forward the call if leader is unreachable, or empty
 	forwarded bool     // a member has been asked to forward the call
 	responded bool     // a node has responded, in a search for the serving node
-	frozen    []string // addresses that failed a probe
+	frozen    []string // addresses that failed a health check during a call
 	failures  []failure
 }
 
@@ -117,7 +123,8 @@ func (s *search) retry(addr string) {
 	s.moveToBack(addr)
 }
 
-// postpone undoes next for addr and puts a faster address ahead of it. The two may be the same.
+// postpone undoes next for addr and puts a faster address ahead of it. For example, with the queue [b
+// c], postpone(a, c) leaves [c a b]. The two may be the same.
 func (s *search) postpone(addr, faster string) {
 	delete(s.tried, addr)
 	rest := without(s.queue, faster)
@@ -188,7 +195,8 @@ func (s *search) timeoutFor(ctx context.Context, addr string) time.Duration {
 	}
 
 	// Divide the time that is left among this address and the queued ones. After the last of those,
-	// keep one share for a forwarded call or the spare addresses.
+	// keep one share for a forwarded call or the spare addresses. For example, with 900ms left and
+	// two more addresses in the queue, this one gets 300ms. What it does not use goes to them.
 	shares := len(s.queue) + 1
 	hasMore := s.referrer != "" || len(s.spare) > 0
 	if shares == 1 && hasMore {
@@ -223,8 +231,9 @@ func (c *Conn) newSearch(domain string) *search {
 		return newSearch(rotated(c.addrs, c.start), first, c.avoid)
 	}
 
-	// Keep the configured order, because the first member that is asked takes a free domain.
-	s := newSearch(c.addrs, c.delegates[domain], "")
+	// Keep the configured order, because the first member that is asked becomes the delegate of a
+	// domain that has none.
+	s := newSearch(c.addrs, c.delegates[domain], avoidNone)
 	s.wanted = "delegate for " + domain
 	s.domain = domain
 	delete(c.delegates, domain)
@@ -256,7 +265,7 @@ func (c *Conn) runSearch(ctx context.Context, s *search, visit visitor) error {
 	switch {
 	case s.domain == "" && addr != "":
 		c.first = addr
-	case s.domain == "":
+	case s.domain == "": // it failed, so begin with another address next time
 		c.start = (c.start + 1) % len(c.addrs)
 	case addr != "":
 		if len(c.delegates) == maxDelegates {
@@ -281,10 +290,13 @@ func (c *Conn) walk(ctx context.Context, s *search, visit visitor) (addr string,
 	stop := context.AfterFunc(c.ctx, func() { cancel(errConnClosed) })
 	defer stop()
 
+	// A new client that a busy member has refused stays away for a while (admission.go).
 	if err := c.awaitBackoff(ctx, waitUnlessConnected); err != nil {
 		return "", err
 	}
 
+	// Complete the order: a member that was too busy for this client goes to the back of the queue,
+	// and the addresses that only the members have named become the spares.
 	c.postponeBusy(s)
 	s.discovered = c.discovered(s.domain)
 	s.spare = slices.Clone(s.discovered)

@@ -16,7 +16,8 @@ import (
 
 // A search tries each address for a node that can serve a call (search.go). If it finds none, it has
 // one failure per address, and this file turns those into a single error. What that error matches
-// decides whether the caller retries. Its text has the form "cause; next step" (see package errs):
+// decides whether the caller retries. Its text has the form "cause; next step" (see package errs,
+// whose Errorf matches its first argument and prints only the format):
 //
 //	no serving node at a:7420, b:7420 (timed out after 1s), c:7420 (connection refused); check the ...
 
@@ -67,6 +68,8 @@ func (c *Conn) searchError(s *search) error {
 // another address, a denial from an unknown address does not count. denial rewrites it as a failure to
 // reach the cluster, which the caller retries.
 func (c *Conn) denial(s *search) error {
+	// The client's cluster may be at an address that failed for any other reason, if that address
+	// responded, or if the cluster has been reached before and may just be down.
 	mayBeElsewhere := slices.ContainsFunc(s.failures, func(f failure) bool {
 		plausible := f.responded || c.reached.Load()
 		return plausible && !isAccessError(f.err) && !errors.Is(f.err, leases.ErrWrongCluster)
@@ -144,14 +147,17 @@ func (s *search) singleCause(best error) error {
 
 // leaderError describes the failure f of the leader or delegate that redirect names.
 func (s *search) leaderError(redirect error, f failure) error {
+	const noResponse = false // the advice is for a node that could not be reached
+
 	switch {
 	case s.domain != "":
 		return errs.Errorf(redirect, "the delegate of %s at %s is unavailable (%v); %s",
-			s.domain, f.addr, f.err, s.nextStep(redirect, false))
+			s.domain, f.addr, f.err, s.nextStep(redirect, noResponse))
 	case f.responded:
 		return errs.Errorf(redirect, "the leader at %s is not serving (%v); %s", f.addr, f.err, seeStatus)
 	default:
-		return errs.Errorf(redirect, "cannot reach the leader at %s (%v); %s", f.addr, f.err, s.nextStep(f.err, false))
+		return errs.Errorf(redirect, "cannot reach the leader at %s (%v); %s",
+			f.addr, f.err, s.nextStep(f.err, noResponse))
 	}
 }
 

@@ -37,7 +37,7 @@ type session struct {
 	done   chan struct{}           // closed after err is set
 
 	balanced bool        // the link may lead through a load balancer
-	settled  atomic.Bool // a lease has been renewed or reclaimed within promptRenewal
+	settled  atomic.Bool // the member has no backlog: a lease has been renewed or reclaimed within promptRenewal
 
 	renewInterval atomic.Uint32 // in milliseconds, from the latest response that had one
 
@@ -68,8 +68,9 @@ func (s *session) Info() leases.Info {
 	s.conn.mu.Lock()
 	defer s.conn.mu.Unlock()
 
-	// The client extends its timeouts by ReconnectTime. But a balancer may lead to a silent site
-	// several times in a row, so its clients have no time for a long wait.
+	// ReconnectTime is how long the node expects all its clients to need for reconnecting, and the
+	// client extends its timeouts by it. But a balancer may lead to a silent site several times in a
+	// row, so its clients have no time for a long wait.
 	if s.dependsOnBalancer() {
 		info.ReconnectTime = 0
 	}
@@ -201,7 +202,8 @@ func (s *session) Renew(ctx context.Context, held []leases.Ref) ([]error, error)
 	return s.extend(ctx, msgs)
 }
 
-// Reclaim implements leases.Session. It splits batches as Renew does.
+// Reclaim implements leases.Session. A reclaim restores leases that the cluster may not know after a
+// failover to the arbiter. It splits batches as Renew does.
 func (s *session) Reclaim(ctx context.Context, epoch uint32, held []leases.ReclaimRequest) ([]error, error) {
 	if err := wire.ValidateReclaimEpoch(epoch); err != nil {
 		return nil, err

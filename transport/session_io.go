@@ -70,7 +70,7 @@ func (s *session) enqueue(ctx context.Context, calls ...*call) error {
 	}
 
 	if sendNow {
-		s.sendQueued(1)
+		s.sendQueued(1) // one message only, because a second Send could block the caller
 	} else {
 		s.wakeSender()
 	}
@@ -100,7 +100,8 @@ func (s *session) push(calls []*call) (sendNow bool, err error) {
 
 	// Sending cannot block if the node has responded to everything else and the call is small, as
 	// those with a callback are. Concurrent callers are better served by the sender's batches.
-	idle := s.queueLen() == 1 && s.replies == s.lastID && !s.concurrent
+	allAnswered := s.replies == s.lastID // IDs count the calls sent, and each gets one reply
+	idle := s.queueLen() == 1 && allAnswered && !s.concurrent
 	return idle && calls[0].hasCallback(), nil
 }
 

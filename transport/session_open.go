@@ -32,8 +32,8 @@ type sessionStream = grpc.BidiStreamingClient[coorddv1.SessionRequest, coorddv1.
 // connect loses its turn. If the serving node or delegate is unreachable, another member forwards the
 // session. So does a member to which many clients reconnect at once.
 //
-// The first configured address that responds takes a free domain. However, if the domain's session
-// has just ended, the member to which the client reconnects may take it.
+// If the domain has no delegate, the first configured address that responds becomes it. However, if
+// the domain's session has just ended, the member to which the client reconnects may take it.
 func (c *Conn) Open(ctx context.Context, id leases.ID, domain string, on func(leases.Event)) (leases.Session, error) {
 	if id.IsZero() {
 		return nil, &leases.InvalidError{Field: "session", Value: "zeros", Want: "16 random bytes"}
@@ -141,6 +141,9 @@ func (c *Conn) openOnLink(
 	s.renewInterval.Store(opened.RenewIntervalMs)
 
 	c.learnMembers(opened.Members)
+
+	// A ticket gives the client's later handshakes priority at a busy member. A new client, which has
+	// had no session so far, yields to those (admission.go).
 	if opened.ReconnectTicket != "" || c.isNew() { // even without a ticket, the client is no longer new
 		c.ticket.Store(&opened.ReconnectTicket)
 	}
@@ -210,7 +213,8 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 	l.timeouts.Store(0)
 	s.balanced = c.isBalancer(l.addr)
 
-	// The outage, if there was one, is over.
+	// The outage, which is the time since the previous session ended, is over. Forget which member to
+	// avoid.
 	r := &c.reconnect
 	if s.domain == "" {
 		c.avoid = ""
@@ -221,8 +225,9 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 	r.cancelPending(s.domain)
 	r.estimate = s.info.ReconnectTime
 
-	// Prepare for the next one. After a failover, the standby is connected at once only if that takes
-	// a single handshake from each of a few clients.
+	// Prepare for the next one with a standby, a spare connection to another member. After a
+	// failover, it is connected at once only if that takes a single handshake from each of a few
+	// clients.
 	if !c.cfg.Direct && len(standbys) > 0 {
 		firstSession := r.standbys == nil
 		affordable := !r.manyClients() && !s.balanced
@@ -275,6 +280,7 @@ func (c *Conn) sessionEnded(s *session, err error) {
 	redial := closed && balanced && c.mayBalance(l.addr)
 
 	switch {
+	// The member is healthy, so no outage begins and the client returns to it.
 	case policyChanged(err):
 		if s.domain == "" {
 			c.first = l.addr
@@ -288,6 +294,8 @@ func (c *Conn) sessionEnded(s *session, err error) {
 
 	c.cfg.Log.Debug("session ended", "node", s.info.Node, "addr", l.addr, "err", err)
 
+	// A member knows the client by the certificate of the connection. If that has a new name by now,
+	// the new policy may be meant for it, which needs a new connection.
 	discard := l.needsRedial(redial)
 	if !discard && policyChanged(err) {
 		discard = c.hasOldName(l)

@@ -24,6 +24,11 @@ import (
 // twin. A balancer may pick a member that was not offered, so the client checks where it has landed.
 //
 // chooseStandby orders the candidates. keepStandby runs beside each session, and checks them in turn.
+//
+// For example, a client has only the balancer lb:7420, and its session is at site A. The node offers
+// b1 and b2 at site B, so the candidates are b1, b2 and the twin, lb:7420#2. If the client cannot
+// reach b1 or b2 itself, it dials the twin until the balancer picks one of them, and keeps that
+// connection.
 
 const (
 	// standbyDelay spares short commands the second connection.
@@ -111,7 +116,8 @@ func (c *Conn) standbyRank(s *session, addr string) int {
 }
 
 // choosesStandby reports whether the standby must suit s. A Conn has only one, and the session at the
-// serving node takes precedence over those for domains. The caller must hold Conn.mu.
+// serving node takes precedence over those at the members that grant a domain's names. The caller
+// must hold Conn.mu.
 func (s *session) choosesStandby() bool { return s.domain == "" || !s.conn.reconnect.forServingNode }
 
 // suits reports whether addr may be the standby. It is false for a balancer that has led to a member
@@ -132,6 +138,9 @@ func (c *Conn) standbyReady(addr string) bool {
 	}
 
 	l := c.links[addr]
+
+	// The balancer may pick another member at each dial, so the last check counts only if no dial has
+	// begun since. An abandoned link has been silent since the client gave up a session on it.
 	verified := l.verifiedDial.Load() == l.dials.Load()
 	return verified && !l.abandoned() && c.reconnect.suits(addr)
 }
@@ -170,6 +179,7 @@ func (s *session) keepStandby(soon bool) {
 			return
 		}
 
+		// A check finds a standby, fails, or is postponed by twinDelay, which leaves the count alone.
 		redial := failures < maxStandbyDials || checks%redialEvery == 0
 		found, postponed := s.conn.checkStandbys(s.stream.Context(), redial)
 		failed := !found && !postponed
@@ -243,7 +253,7 @@ func (s *session) refreshMembers() {
 	defer cancel()
 
 	ctx = metadata.AppendToOutgoingContext(ctx, wire.ForwardHeader, "true")
-	_, opened, err := c.openStream(ctx, s.link, leases.NewID(), "")
+	_, opened, err := c.openStream(ctx, s.link, leases.NewID(), noDomain)
 	if err != nil {
 		return
 	}
@@ -269,8 +279,11 @@ func (c *Conn) checkStandbys(ctx context.Context, redial bool) (found, postponed
 	c.mu.Lock()
 	candidates := r.standbys
 	twin := r.twin
+
+	// With many clients, the twin is not dialed soon after the loss of a session or standby.
 	needsTwin := twin != "" && !c.connected(twin)
 	postponed = needsTwin && r.manyClients() && time.Since(r.disturbed) < twinDelay
+
 	// If the client seems to reach the members only through its balancer, it dials their own addresses
 	// no more often than the twin.
 	mayDialTwin := redial && !postponed

@@ -12,6 +12,9 @@ import (
 // a serving node, which is one that can grant leases. But operators need the status most when there
 // is none, so these methods then return the most informative of the other views.
 
+// noLease is the name in a status request that asks only about the cluster.
+const noLease = ""
+
 // Status describes the cluster and, if name is not empty, that lease. If no serving node is found,
 // it returns another node's view, in which Lease is nil and Cluster.Serving is false or
 // Cluster.RenewError is set. It fails only if no node responds, or if access is denied.
@@ -29,12 +32,12 @@ func (c *Conn) Status(ctx context.Context, name string) (*coorddv1.StatusRespons
 		}
 	}
 
-	err := c.searchFor(ctx, "", func(ctx context.Context, l *link, s *search) error {
+	err := c.searchFor(ctx, noDomain, func(ctx context.Context, l *link, s *search) error {
 		resp, err := c.nodeStatus(ctx, l, name)
 		if err != nil {
 			// A node that cannot read the lease may still describe the cluster.
 			if name != "" && !isAccessError(err) {
-				if clusterOnly, err := c.nodeStatus(ctx, l, ""); err == nil {
+				if clusterOnly, err := c.nodeStatus(ctx, l, noLease); err == nil {
 					consider(clusterOnly)
 				}
 			}
@@ -67,7 +70,8 @@ func isBetterView(view, other *coorddv1.ClusterStatus) bool {
 	return other.GetLeader() == "" || view.GetLeader() == view.GetNode()
 }
 
-// notServing returns the failure of a node with this view, and points s to the nodes that may serve.
+// notServing returns the failure of a node with this view, and queues the nodes that may serve as the
+// next addresses of the search s.
 func notServing(view *coorddv1.ClusterStatus, s *search) error {
 	isLeader := view.GetLeader() != "" && view.GetLeader() == view.GetNode()
 	if !view.GetServing() && !isLeader && view.GetLeaderAddress() != "" {
@@ -76,7 +80,8 @@ func notServing(view *coorddv1.ClusterStatus, s *search) error {
 
 	s.hint(view.GetLeaderAddress())
 
-	// This node serves but cannot renew. In fallback mode, another member may reach the arbiter.
+	// This node serves but cannot renew. In fallback mode, where leases are stored in the arbiter
+	// instead of the Raft log, another member may be able to reach that store.
 	if view.GetServing() {
 		for _, m := range view.GetMembers() {
 			if m.GetReachable() && !m.GetNoArbiter() {
@@ -92,7 +97,7 @@ func notServing(view *coorddv1.ClusterStatus, s *search) error {
 // look for one. The other members may have formed a group without that one, at addresses that the
 // caller cannot reach.
 func (c *Conn) ClusterStatus(ctx context.Context) (*coorddv1.ClusterStatus, error) {
-	resp, err := c.Status(ctx, "")
+	resp, err := c.Status(ctx, noLease)
 	if err != nil {
 		return nil, err
 	}
@@ -102,8 +107,9 @@ func (c *Conn) ClusterStatus(ctx context.Context) (*coorddv1.ClusterStatus, erro
 		return view, nil
 	}
 
-	// If this search fails, the view that Status found is still the best.
-	s := c.newSearch("")
+	// Verdict asks the member to look for a serving node itself. If this search fails, the view that
+	// Status found is still the best.
+	s := c.newSearch(noDomain)
 	s.timeout = lastTryTimeout
 	_, _ = c.walk(ctx, s, func(ctx context.Context, l *link, _ *search) error {
 		resp, err := coorddv1.NewCoorddClient(l.cc).Status(ctx, &coorddv1.StatusRequest{Verdict: true})

@@ -135,7 +135,9 @@ func (s *responseStream[R]) end() {
 	}
 
 	s.cancel(nil)
-	s.conn.releaseLink(s.link, s.link.needsRedial(false))
+
+	const suspect = false // the end of a stream is no reason to replace a working connection
+	s.conn.releaseLink(s.link, s.link.needsRedial(suspect))
 	s.link = nil
 }
 

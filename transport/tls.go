@@ -25,7 +25,8 @@ type TLS struct {
 	// Server is for listening. Clients may leave it nil.
 	Server *tls.Config
 	// Client is for dialing. Leave ServerName empty to verify each server against the dialed host.
-	// The certificate that ephemeral members share is then valid at any host.
+	// There is one exception. Ephemeral members have no fixed address, so they share a certificate
+	// with a reserved host name, which is accepted at any host.
 	Client *tls.Config
 	// Token, if set, returns the OIDC token that identifies a client. It is called concurrently, for
 	// each call and every second for each session, so it must cache the token. Members leave it nil.
@@ -86,7 +87,7 @@ func LoadTLS(certFile, keyFile, caFile string) (*TLS, error) {
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			cert, err := pair.current()
 			if err != nil {
-				return nil, errs.Errorf(errors.Join(mux.ErrTLS, err), "%v", err)
+				return nil, errs.Errorf(errors.Join(mux.ErrTLS, err), "%v", err) // matches ErrTLS; same text
 			}
 			return cert, nil
 		},
@@ -119,8 +120,10 @@ func LoadTokenTLS(tokenFile, caFile string) (*TLS, error) {
 	}, nil
 }
 
-// ClientConfig returns Client with the CAs that the CA file holds now. Call it for each connection, and
-// do not modify the result. It returns nil only if t is nil. A missing Client makes handshakes fail.
+// ClientConfig returns Client with the CAs that the CA file holds now. Call it for each connection,
+// and do not modify the result. It returns nil only if t is nil. If Client is nil, the result has no
+// certificate and trusts only the system's CAs, so a handshake with a member normally fails. It never
+// falls back to plaintext.
 func (t *TLS) ClientConfig() *tls.Config {
 	if t == nil {
 		return nil
@@ -163,8 +166,9 @@ func (t *TLS) serverConfig(*tls.ClientHelloInfo) (*tls.Config, error) {
 }
 
 // CheckMember returns an error if other members would reject the certificate from LoadTLS for a
-// member at host. From then on, a reload must pass the same check, and keep a CA that t trusts.
-// An empty host is not checked. It returns nil if t was not made by LoadTLS.
+// member at host. From then on, a new certificate must pass the same check, and must have a chain to
+// the CA file if an earlier one had. An empty host is not checked. It returns nil if t was not made
+// by LoadTLS.
 //
 // Package node calls it, so applications need not.
 func (t *TLS) CheckMember(host string) error {
@@ -221,9 +225,9 @@ func (t *TLS) Status() CertificateStatus {
 
 	status := CertificateStatus{
 		Leaf:       pair.loaded.Leaf,
-		NotAfter:   pair.expiring.NotAfter,
-		Expiring:   time.Now().After(certexpiry.WarnAt(pair.expiring)),
-		First:      pair.expiring,
+		NotAfter:   pair.earliest.NotAfter,
+		Expiring:   time.Now().After(certexpiry.WarnAt(pair.earliest)),
+		First:      pair.earliest,
 		Err:        err,
 		ReloadErr:  pair.readErr,
 		TrustedCAs: pair.trustedCAs,

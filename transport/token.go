@@ -52,6 +52,8 @@ func (r *rotatingToken) current() (string, error) {
 	}
 
 	// load takes the lock itself. It fails while the file is being replaced, which is no error here.
+	// The reloader runs one load at a time and waits for it only briefly, so a hung file system
+	// leaves the old token in use.
 	r.mu.Unlock()
 	r.reloader.run(func() { _ = r.load() })
 	r.mu.Lock()
@@ -62,6 +64,8 @@ func (r *rotatingToken) current() (string, error) {
 
 // load reads the file if it has changed. It is not safe for concurrent use with itself.
 func (r *rotatingToken) load() error {
+	// The stat comes first, so that a file that is replaced after it is read again next time. If it
+	// fails, info is nil, which counts as a change.
 	info := stat(r.file)
 	if r.read != nil && unchanged(r.read, info) {
 		return nil
@@ -84,7 +88,7 @@ func (r *rotatingToken) load() error {
 // loadError explains why the file has no token. readErr is the error from reading it, if any.
 func (r *rotatingToken) loadError(readErr error) error {
 	// The other errors name the file. If that name is a token by mistake, it must stay out of logs.
-	const payloadStart = ".eyJ"
+	const payloadStart = ".eyJ" // the dot before a JWT's payload, and {" in base64
 	if strings.Contains(r.file, payloadStart) {
 		return errors.New("the token file's name is itself a token: write it to a file and pass that file's name")
 	}
@@ -151,7 +155,9 @@ func (s *session) refreshToken(first string) {
 			continue
 		}
 
-		// Repeat a later token from time to time. The member may have lacked its issuer's key at first.
+		// Repeat a later token from time to time. The member may have lacked its issuer's key at
+		// first. The first token needs no repeat, because the member accepted it when it opened the
+		// stream.
 		resend := token != first && polls%resendPolls == 0
 		if token == last && !resend {
 			continue

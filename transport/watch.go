@@ -47,7 +47,8 @@ func (c *Conn) Watch(ctx context.Context, prefix string, from leases.Position, o
 		return err
 	}
 
-	// A watch has no natural end. A redirect means that a free domain now has a delegate.
+	// A watch has no natural end. A redirect means that the domain had no delegate when the watch
+	// began, and now has one.
 	if err == nil || errors.Is(err, leases.ErrNotLeader) {
 		err = w.endedError()
 	}
@@ -108,7 +109,8 @@ func (w *watch) search(ctx context.Context, visit visitor) error {
 	}
 
 	c.mu.Lock()
-	s := newSearch(c.addrs, "", c.watchAvoid)
+	const noFirst = "" // keep the configured order
+	s := newSearch(c.addrs, noFirst, c.watchAvoid)
 	c.mu.Unlock()
 	s.wanted = "available node"
 

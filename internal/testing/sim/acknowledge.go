@@ -8,11 +8,15 @@ import "github.com/coordd/coordd/internal/protocol/table"
 //
 // The lessor therefore holds back each result until it is sure that any survey would find the op: its
 // window, in which no takeover can happen, is still open (A1), and the arbiter names no other voters
-// than those who committed the op (A4).
+// than those who committed the op (A4). The labels are rules of docs/design/protocol.md. The lessor
+// is the part of a Raft leader that serves leases, and the arbiter is the external store that says
+// who may do so.
 
 // mayAcknowledge reports whether any survey would find the ops that have been committed so far.
 func (le *lessor) mayAcknowledge() bool {
 	n := le.node
+
+	// le.opened identifies the window in which this lessor started, so a later window does not count.
 	return n.machine.MayAcknowledge(n.clock(), le.term, le.opened, le.server.voters())
 }
 
@@ -29,6 +33,8 @@ func (le *lessor) whenAcknowledged(done func(table.Result, error)) func(table.Re
 			le.unacknowledged = append(le.unacknowledged, func(err error) { done(res, err) })
 			le.acknowledge()
 		}
+
+		// A test's script may hold the result back here.
 		if delay := le.node.sim.delayResult; delay != nil && delay(enqueue) {
 			return
 		}

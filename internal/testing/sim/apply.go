@@ -14,6 +14,9 @@ import (
 // Schedules are generated without regard to the cluster's state, and shrinking removes arbitrary
 // steps. Any step must therefore be valid at any time. One that makes no sense, such as the release
 // of a lease that the client does not hold, does nothing.
+//
+// The arbiter is the external store that says who may grant leases: the Raft leader or, in fallback
+// mode, any node. Labels such as W7 are rules of docs/design/protocol.md.
 
 // apply executes one step of a schedule. Most faults only record the time at which they end, and
 // the code that sends a message or runs an event compares that with the current time.
@@ -34,7 +37,7 @@ func (s *Sim) apply(step Step) {
 		s.crashUntil(target, step.Kind == Wipe, until)
 	case WipeAll:
 		for _, n := range s.nodes {
-			s.crashUntil(n, true, until)
+			s.crashUntil(n, withWipe, until)
 		}
 	case Pause:
 		for part := range numParts {
@@ -118,6 +121,9 @@ func (s *Sim) split(a, b int, until Time) {
 	}
 }
 
+// withWipe makes a crash lose the node's disk too.
+const withWipe = true
+
 // crashUntil crashes n and restarts it later, unless something else has restarted it by then.
 func (s *Sim) crashUntil(n *node, wipe bool, until Time) {
 	if !n.up {
@@ -127,7 +133,7 @@ func (s *Sim) crashUntil(n *node, wipe bool, until Time) {
 	n.crash(wipe)
 	generation := n.generation
 	s.at(until, nil, driver, func() {
-		if n.generation == generation {
+		if n.generation == generation { // every start and crash changes it
 			n.start()
 		}
 	})
@@ -254,10 +260,10 @@ func (s *Sim) force(survivor *node, extraDowntime time.Duration) {
 	}
 
 	// The operator's call times out before the candidates that crash here restart.
-	deadline := s.now + 3*s.lease
+	deadline := s.now + 3*s.lease // s.lease is how long a leader may serve without the arbiter
 	for _, n := range s.nodes {
 		if slices.Contains(s.root.Candidates, n.name) {
-			s.crashUntil(n, true, deadline+extraDowntime)
+			s.crashUntil(n, withWipe, deadline+extraDowntime)
 			n.wipeDisk() // in case it was down already
 		}
 	}
@@ -270,7 +276,8 @@ func (s *Sim) force(survivor *node, extraDowntime time.Duration) {
 			return // the node was paused until after the timeout
 		}
 
-		survivor.machine.Force(survivor.clock(), true)
+		const wanted = true // false would cancel the request
+		survivor.machine.Force(survivor.clock(), wanted)
 		survivor.drive()
 	})
 }

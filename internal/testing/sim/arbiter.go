@@ -121,6 +121,7 @@ type write struct {
 	completed bool // done has been called; the response and the timeout may race
 }
 
+// senderCrashed relies on the node's generation, which every crash and start changes.
 func (w *write) senderCrashed() bool { return w.node.generation != w.generation }
 
 // swap writes a register for n. It passes the result to done in a later event, unless n crashes.
@@ -142,6 +143,7 @@ func (st *store) swap(n *node, key int, from arbiter.Version, value arbiter.Writ
 		return
 	}
 
+	// A late write takes effect after its sender has timed out, even if the node is cut off.
 	late := n.chance(s.profile.LateWrite) || s.now < n.slow
 	cut := s.now < n.arbiterCut
 	lostInCut := cut && !late

@@ -6,7 +6,8 @@ import (
 	"github.com/coordd/coordd/internal/protocol/rules"
 )
 
-// ceilingState is the lessor's part in maintaining the TTL ceiling (W5).
+// ceilingState is the lessor's part in maintaining the TTL ceiling (rule W5 of
+// docs/design/protocol.md). The lessor is the part of a Raft leader that serves leases.
 //
 // The ceiling is a value in the arbiter's root register that no lease's TTL exceeds. A node that
 // takes over from the Raft leader may not know the current leases. It waits for that long before it
@@ -17,7 +18,8 @@ import (
 // ceiling, the lessor holds back the grant that needs it until the write is confirmed. To lower it,
 // the lessor first stops granting longer TTLs, and asks for the lower value afterwards.
 //
-// Tests disable rules.CeilingRaised and rules.CeilingLowered to show that both halves are needed.
+// rules.On is always true, except in the tests that disable rules.CeilingRaised or
+// rules.CeilingLowered to show that both halves are needed.
 type ceilingState struct {
 	wantedTTL  time.Duration // longest TTL that waits for a higher ceiling, or 0 if none does
 	slackSince Time          // since when the ceiling has been higher than needed, or 0 if it is not
@@ -34,6 +36,9 @@ func (c *ceilingState) lowering() bool { return c.loweringTo != 0 }
 func (c *ceilingState) setProposedTTL(name int, ttl time.Duration) {
 	c.proposedTTLs[name] = ttl.Truncate(time.Millisecond)
 }
+
+// clearProposedTTL records that a name has no grant in flight.
+func (c *ceilingState) clearProposedTTL(name int) { c.proposedTTLs[name] = 0 }
 
 // admitTTL reports whether ttl may be granted now. If not, it asks for a higher ceiling.
 func (le *lessor) admitTTL(ttl time.Duration) bool {
@@ -57,9 +62,16 @@ func (le *lessor) admitTTL(ttl time.Duration) bool {
 // desiredCeiling returns the ceiling that the root register should hold. It follows the longest TTL
 // in use, rising at once and dropping after a delay. The node calls it before every step of the
 // authority state machine, and each call may advance the lowering by one stage.
+//
+// For example, the ceiling is 40s and the longest TTL drops to 20s. The first call notes the time.
+// Half an authority lease (Sim.lease) later, a call sets loweringTo, so that admitTTL holds back TTLs
+// above 20s. The next call returns 20s.
 func (le *lessor) desiredCeiling() time.Duration {
 	n := le.node
 	s := n.sim
+
+	// This is the register's value as last seen. n.machine.Ceiling is the limit that grants may rely
+	// on.
 	current := n.root.Ceiling()
 
 	needed := max(le.longestTTLInUse(), le.wantedTTL)

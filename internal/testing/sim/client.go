@@ -16,6 +16,10 @@ import (
 // ends, are made by the production state machine holder.Holder. This file does what the real client
 // library does around it: it sends requests, sets timers, retries, and switches to another node when
 // one does not help. The schedule tells it when to acquire and release.
+//
+// After a takeover, in which other nodes continue without the Raft leader, the cluster may not know a
+// lease. Its holder then reclaims it, in the epoch that the takeover began. A withdrawal cancels an
+// acquire. Labels such as S13 are counterexamples in docs/design/protocol-rationale.md.
 type client struct {
 	process
 

@@ -24,9 +24,10 @@ type skewedClock struct {
 // newSkewedClock returns a random clock. Any two differ in rate by at most leases.MaxClockDrift.
 func newSkewedClock(rng *rand.Rand) skewedClock {
 	// One clock may be fast and another slow, so each gets just under half of the allowed difference.
-	const allowedPPB = leases.MaxClockDrift * billion
+	const allowedPPB = leases.MaxClockDrift * billion // 1%
 	const maxPPB = int64(allowedPPB / 2 * 99 / 100)
 
+	// The extra hour keeps the readings well away from the zero Instant, which often means "never".
 	offset := time.Hour + randomDuration(rng, 1000*time.Hour)
 	c := skewedClock{origin: clock.Instant(offset)}
 
@@ -46,7 +47,7 @@ func newSkewedClock(rng *rand.Rand) skewedClock {
 // minutes, so a run must be shorter.
 func (c skewedClock) at(t Time) clock.Instant {
 	drift := time.Duration(int64(t) * c.driftPPB / billion)
-	return c.origin.Add(t + drift)
+	return c.origin.Add(t + drift) // Time is an alias of time.Duration
 }
 
 // when is the inverse of at, for setting timers. It returns the earliest true time, to within 100 ns,

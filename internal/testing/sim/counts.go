@@ -64,7 +64,8 @@ type Counts struct {
 func (c *Counts) addHold(token tokens.Token, root *authority.Root) {
 	c.Holds++
 
-	// A trip to fallback mode and back takes two epochs.
+	// A trip to fallback mode and back takes two epochs. A token carries the epoch of its grant, so
+	// one that is this old may have survived such a trip.
 	if root.Mode == authority.Raft && token.Epoch()+2 <= root.RaftEpoch {
 		c.Kept++
 	}

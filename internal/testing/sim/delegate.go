@@ -11,7 +11,8 @@ import (
 	"github.com/coordd/coordd/tokens"
 )
 
-// delegate grants leases from one node's memory, without Raft or the arbiter (section 9).
+// delegate grants leases from one node's memory, without Raft or the arbiter
+// (docs/design/protocol.md, section 9, which also has the rules D1 to D6).
 //
 // A name such as "@d/x" belongs to the domain "@d". The domain is an ordinary lease that a node holds,
 // like a client. That node is the delegate. It may grant a name in the domain for as long as its own
@@ -121,7 +122,7 @@ func (d *delegate) send(req *delegation.Request) {
 	generation := n.generation
 	respond := func(resp response) {
 		to.message(n, func() {
-			if n.generation == generation {
+			if n.generation == generation { // the node has not crashed since
 				d.receive(req, delegation.Response{Grant: resp.grant, Block: resp.block, Err: resp.err})
 			}
 		})
@@ -178,6 +179,7 @@ func (d *delegate) receive(req *delegation.Request, resp delegation.Response) {
 
 	block := d.machine.Handle(req, resp, n.clock())
 
+	// The machine has a token once it holds the domain. A response may also bring a block of tokens.
 	domainGranted := d.machine.Ref().Token != 0
 	if domainGranted && d.table == nil {
 		d.startServing()
@@ -214,7 +216,8 @@ func (n *node) handleDelegated(req *request) {
 		}
 	}
 
-	// Only the delegate may serve the name (D1). Tests turn that rule off, to show what then breaks.
+	// Only the delegate may serve the name (D1). rules.On is always true, except in the test that
+	// turns this rule off to show what then breaks.
 	if !n.sim.rules.On(rules.DomainNames) && n.chance(0.5) {
 		n.handleReplicated(req)
 		return
@@ -372,7 +375,7 @@ func (le *lessor) handleDelegation(req *request) {
 
 		newLease := res.Outcome == table.Granted || res.Outcome == table.Transferred
 		if err == nil && newLease {
-			le.track(res.Lease, n.deadlineAfter(req.ttl), false)
+			le.track(res.Lease, n.deadlineAfter(req.ttl), notWaited)
 		}
 		n.reply(req, delegationResponse(req, res, err))
 	})

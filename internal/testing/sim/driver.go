@@ -16,7 +16,9 @@ import (
 //
 // In Raft mode, the leader may serve only during its window. It extends that period by writing the
 // arbiter's root register or, failing that, by collecting promises from the other nodes that they
-// will not take over. A takeover starts fallback mode, where any node serves through the arbiter.
+// will not take over. A takeover starts fallback mode, where any node serves through the arbiter. The
+// arbiter is an external store of registers, and its root register says which mode and epoch are
+// current.
 
 // scheduleDrive calls drive after a short delay, unless a call is already scheduled.
 func (n *node) scheduleDrive() {
@@ -76,6 +78,8 @@ func (n *node) state() authority.NodeState {
 	}
 	state.Alive = alive.names()
 
+	// In fallback mode, report whether some lease from Raft mode still waits for its first renewal.
+	// The return to Raft mode waits for those.
 	state.UnrenewedLeases = slices.ContainsFunc(n.fallback.shards, func(shard *shardDriver) bool {
 		return shard.machine.HasUnrenewed(s.params.MaxAwaitedTTL())
 	})
@@ -114,12 +118,14 @@ func (n *node) addLeaderState(state *authority.NodeState) {
 	state.Voters = srv.voters()
 	state.ChangingVoters = s.now < srv.changingVotersUntil
 
+	// The candidates are the nodes that may take over. Any that has ever been one is proposed again.
 	candidates := srv.candidates() | s.listed
 	state.Candidates = candidates.names()
 	if s.profile.Ephemeral {
 		state.Members = srv.rootMembers()
 	}
 
+	// Ask for a new epoch, the high part of a token, once this one has issued enough tokens.
 	state.Bump = srv.table.Counter() >= s.profile.Bump
 	if state.Bump && s.profile.Raise > 0 {
 		state.Raise = state.Epoch + s.profile.Raise
@@ -160,7 +166,7 @@ func (n *node) syncServing() {
 // window returns how much longer the node may serve as leader, and what last extended that time.
 func (n *node) window() (time.Duration, authority.WindowSource) {
 	if !n.up || !n.leads() {
-		return 0, ""
+		return 0, "" // no window, and so no source
 	}
 	return n.machine.Window(n.clock(), n.server.term)
 }
@@ -217,15 +223,15 @@ func (n *node) perform(action authority.Action) {
 		n.proposeInternal(op, func(_ table.Result, err error) { n.done(action, err) })
 
 	// Steps in moving the leases between Raft and the arbiter.
-	case authority.Verify:
+	case authority.Verify: // test the arbiter before a return to Raft mode
 		n.verify(action)
-	case authority.Import:
+	case authority.Import: // from the arbiter to Raft
 		n.importLeases(action)
-	case authority.Drain:
+	case authority.Drain: // finish the pending ops before a planned change to fallback mode
 		n.drain(action)
-	case authority.Install:
+	case authority.Install: // from the leader's table to the arbiter
 		n.install(action)
-	case authority.Survey:
+	case authority.Survey: // from the surviving Raft logs to the arbiter, after a takeover
 		n.survey(action)
 	}
 }
@@ -325,7 +331,7 @@ func (n *node) changeGroup(groupID leases.ID, action authority.Action) {
 
 	n.server = s.newServer(s.group(groupID), n)
 	if forms {
-		n.bootstrapGroup(max(n.root.Epoch, 1))
+		n.bootstrapGroup(max(n.root.Epoch, 1)) // epochs start at 1
 	}
 
 	n.after(n.latency(), func() {
@@ -364,7 +370,8 @@ func (n *node) proposeInternal(op *table.Op, done func(table.Result, error)) {
 		}
 	}
 
-	n.server.propose(op, n.server.term, internal, nil, complete)
+	var noWindowCheck func() error
+	n.server.propose(op, n.server.term, internal, noWindowCheck, complete)
 
 	// The caller retries after this timeout, although the first proposal may still apply.
 	n.after(n.sim.lease/2, func() { complete(table.Result{}, errDeposed) })

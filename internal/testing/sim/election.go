@@ -146,7 +146,8 @@ func (srv *server) becomeLeader() {
 	s.counts.Elections++
 	srv.group.recordLeader(srv.term)
 
-	// Entries of earlier terms commit only along with one of this term, so start with a barrier.
+	// Entries of earlier terms commit only along with one of this term, so start with a barrier, an
+	// entry that does nothing.
 	srv.append(entry{})
 	srv.termStart = len(srv.log)
 

@@ -16,11 +16,12 @@ import (
 //
 //   - A failback returns to Raft mode. It verifies that the shards can be written, seals them against
 //     further changes, and imports their leases into the log.
-//   - A handover or a survey goes the other way, and installs leases from Raft in the shards.
+//   - A handover, which is a planned change to fallback mode, goes the other way, and installs leases
+//     from Raft in the shards. So does a survey, which collects them from the logs after a takeover.
 //
 // Each operation on a shard is a fallback.Rewrite, a production state machine that reads the register
 // and replaces it by compare-and-swap. All shards are rewritten concurrently. The end of the whole
-// action is reported with node.done.
+// action is reported with node.done. Labels such as F0 are rules of docs/design/protocol.md.
 
 // rewrite performs the I/O of machine on one shard until it has finished, and then calls done.
 func (n *node) rewrite(shard int, machine *fallback.Rewrite, done func([]*leases.Lease, error)) {
@@ -43,7 +44,7 @@ func (n *node) rewrite(shard int, machine *fallback.Rewrite, done func([]*leases
 			machine.Swapped(n.clock(), err)
 			resume()
 		})
-	default:
+	default: // no I/O: Next has ended the rewrite, or wants to wait
 		if machine.Done() {
 			done(machine.Result())
 			return
@@ -98,7 +99,9 @@ func (n *node) importLeases(action authority.Import) {
 			n.after(s.lease/20, func() { n.done(action, failure) })
 			return
 		}
-		n.importParts(action, all, 0)
+
+		const noneStaged = 0
+		n.importParts(action, all, noneStaged)
 	}
 
 	for shard := range count {
@@ -145,7 +148,8 @@ func (n *node) finishImport(action authority.Import, count int) {
 	})
 }
 
-// install copies the leader's leases to the shards for a handover (section 8).
+// install copies the leader's leases to the shards for a handover (docs/design/protocol.md, section
+// 8).
 func (n *node) install(action authority.Install) {
 	if n.server == nil {
 		n.after(0, func() { n.done(action, errNotLeading) })
@@ -156,7 +160,8 @@ func (n *node) install(action authority.Install) {
 }
 
 // installAll installs the leases in their shards and then reports the result of action. It writes
-// even the shards that get no lease, because an install also closes a shard to reclaims (A9).
+// even the shards that get no lease, because an install also closes a shard to reclaims, the requests
+// by which holders restore leases that it does not know (A9).
 func (n *node) installAll(action authority.Action, epoch, raftEpoch uint32, all []*leases.Lease) {
 	s := n.sim
 

@@ -21,7 +21,8 @@ import (
 // queues the acquires that wait. Each node has its own queues.
 //
 // Fallback mode usually starts with a grace period. The shards do not know the leases from Raft mode
-// yet, so nothing new is granted while the holders reclaim theirs.
+// yet, so nothing new is granted while the holders reclaim theirs. Each period of fallback mode has
+// its own epoch, a number in the arbiter's root register.
 type fallbackLessor struct {
 	node   *node
 	shards []*shardDriver
@@ -204,10 +205,12 @@ func holderOp(kind table.Kind, req *request) table.Op {
 	return table.Op{Kind: kind, Name: leaseNames[req.name], Session: req.session, Token: req.token}
 }
 
-// reclaim restores a lease that the shard may not know. Only the proof shows that it was granted.
+// reclaim restores a lease that the shard may not know. Only the proof, a signature that came with
+// the grant, shows that it was granted.
 func (fl *fallbackLessor) reclaim(req *request) {
 	n := fl.node
 
+	// rules.On is always true, except in the test that shows why this rule is needed.
 	if n.sim.rules.On(rules.ReclaimProof) {
 		ref := leases.Ref{Name: leaseNames[req.name], Token: req.token}
 		if err := n.root.ProofKey.Verify(ref, req.proof); err != nil {
@@ -329,6 +332,9 @@ func (fl *fallbackLessor) proposeFirst(name int) {
 		q.proposed = nil
 
 		req := pending.request // a retry may have replaced the one that was submitted
+
+		// Queues end with their epoch, so a waiter returns to this one only if the epoch is
+		// unchanged.
 		mayWait := req.wait && fl.cfg.Epoch == epoch && !slices.Contains(fl.withdrawn, req.attempt)
 		held := err == nil && res.Outcome == table.Rejected
 		grantableLater := held || isGrace(err)
@@ -375,7 +381,7 @@ func (fl *fallbackLessor) transfer(req *request) {
 			n.fail(successor.request, err)
 		case err == nil && res.Outcome == table.Transferred:
 			n.reply(successor.request, response{grant: leases.Grant{Token: res.Lease.Token, Waited: true}})
-		default:
+		default: // it did not get the lease, and keeps its place
 			q.pushFront(successor)
 		}
 		fl.replyEnded(req, err)

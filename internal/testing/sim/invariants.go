@@ -39,6 +39,9 @@ func (v *Violation) Error() string { return fmt.Sprintf("%s at %v: %s", v.Invari
 
 // violate records a violation, which ends the run. Only the first counts.
 func (s *Sim) violate(invariant, format string, args ...any) {
+	// A test may select one invariant (Config.Only), to show that this one breaks, even if another
+	// would break first. A stuck script always counts, because the test has then not run its
+	// scenario.
 	checked := s.only == "" || s.only == invariant || invariant == "script"
 	if s.violation != nil || !checked {
 		return
@@ -59,8 +62,9 @@ type nameHistory struct {
 }
 
 // checkWindow checks the promise that no Raft leader may serve during fallback mode (I1). A leader
-// may serve while its window is open. Time alone only closes windows, so it is enough to check after
-// each step of a node's authority state machine and each change of the root register.
+// may serve while its window, the period in which no other node can take over, is open. Time alone
+// only closes windows, so it is enough to check after each step of a node's authority state machine
+// and each change of the root register.
 func (s *Sim) checkWindow(n *node) {
 	if s.root.Mode != authority.Fallback {
 		return
@@ -87,7 +91,8 @@ func (s *Sim) checkHold(a *attempt) {
 }
 
 // checkExclusion checks the promise that while a holds a name, no other client considers its own
-// lease on that name valid (I2). Each client judges by its own clock.
+// lease on that name valid (I2). Each client judges by its own clock. The promise is between clients,
+// so two attempts of the same one are not compared.
 func (s *Sim) checkExclusion(a *attempt) {
 	history := &s.histories[a.name]
 	history.holders = slices.DeleteFunc(history.holders, func(other *attempt) bool {
@@ -109,7 +114,7 @@ func (s *Sim) checkExclusion(a *attempt) {
 
 // checkTokenUnique checks the promise that no token is issued twice, even for different names (I3).
 func (s *Sim) checkTokenUnique(a *attempt) {
-	if a.issued {
+	if a.issued { // a renewal would find its own token
 		return
 	}
 
@@ -147,7 +152,7 @@ func (s *Sim) checkTokenOrder(a *attempt) {
 // checkRejection checks the promise that a holder who keeps renewing keeps its lease (I4): no node may
 // tell a client that it does not hold a lease which is still valid. A node may be unavailable, though.
 func (s *Sim) checkRejection(n *node, req *request, resp response) {
-	isRenewal := req.kind == renew || req.kind == reclaim
+	isRenewal := req.kind == renew || req.kind == reclaim // a reclaim renews after a takeover
 	if !isRenewal || !errors.Is(resp.err, leases.ErrNotHeld) {
 		return
 	}
@@ -192,7 +197,9 @@ func (s *Sim) committed(srv *server, e *entry, res table.Result) {
 	}
 }
 
-// written observes a write to one of the arbiter's registers, at the moment that it takes effect.
+// written observes a write to one of the arbiter's registers, at the moment that it takes effect. The
+// keys are the root register, then the shards that hold the leases in fallback mode, and then the
+// nodes' heartbeats, which need no check.
 func (s *Sim) written(key int, old []byte, reg arbiter.Register) {
 	switch {
 	case key == rootKey:
@@ -232,6 +239,9 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 
 	s.counts.addRootChange(&s.root, &root)
 	s.root = root
+
+	// This is no check. Simulated leaders propose every node in listed as a takeover candidate, so
+	// that one which was dropped can return.
 	for _, name := range root.Candidates {
 		s.listed.add(nodeIndex(name))
 	}

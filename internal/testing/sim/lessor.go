@@ -12,7 +12,8 @@ import (
 )
 
 // lessor serves lease requests on a Raft leader. It is a minimal model of the real lessor, which uses
-// goroutines and timers and so cannot run here (W2 to W8).
+// goroutines and timers and so cannot run here (rules W2 to W8 of docs/design/protocol.md; labels
+// such as S39 and V1 are counterexamples in protocol-rationale.md beside it).
 //
 // Grants, releases and expiries are ops in the Raft log, which builds the lease table. Renewals are
 // too frequent for that, so deadlines exist only in the lessor's memory.
@@ -21,9 +22,9 @@ import (
 // The leader also needs an open window: a period in which no takeover can happen. A lessor lasts for
 // one unbroken window in one term. The next one starts again from the table.
 //
-// Each rules.On is a switch that tests turn off, to show that an invariant breaks without that rule.
-// Acquires are in waitqueue.go, the TTL ceiling in ceiling.go, and the last check of a result in
-// acknowledge.go.
+// rules.On is always true, except in the test that turns that one rule off, to show that an invariant
+// breaks without that rule. Acquires are in waitqueue.go, the TTL ceiling, which limits the TTLs that
+// may be granted, in ceiling.go, and the last check of a result in acknowledge.go.
 type lessor struct {
 	node    *node
 	server  *server
@@ -49,6 +50,9 @@ type leaseDeadline struct {
 	waited   bool // granted from the queue and not renewed yet
 	expiring bool // its expiry has been proposed, so it cannot be renewed
 }
+
+// notWaited is the waited argument of track for a lease that is not known to come from the queue.
+const notWaited = false
 
 // expiryRetryDelay is the wait before a failed expiry is proposed again.
 const expiryRetryDelay = 100 * time.Millisecond
@@ -88,17 +92,20 @@ func (n *node) syncLessor() {
 	}
 
 	srv := n.server
+
+	// Start only once results could be reported to clients; see acknowledge.go.
 	if n.machine.MayAcknowledge(n.clock(), srv.term, n.machine.Opened(srv.term), srv.voters()) {
 		n.lessor = newLessor(n, srv)
 	}
 }
 
-// countWindow counts the times that a leader comes to rely on promises instead of the arbiter.
+// countWindow counts the times that a leader comes to keep its window open by the other nodes'
+// promises not to take over, instead of by writing the arbiter.
 func (n *node) countWindow(source authority.WindowSource) {
 	unanimous := source == authority.ByUnanimity
 	if unanimous && !n.unanimous {
 		n.sim.counts.Unanimous++
-		if n.root.Owner.Term < n.server.term {
+		if n.root.Owner.Term < n.server.term { // it has not written the arbiter in this term
 			n.sim.counts.InheritedWindows++
 		}
 	}
@@ -120,7 +127,7 @@ func newLessor(n *node, srv *server) *lessor {
 		if !s.rules.On(rules.NewTermDeadlines) {
 			deadline = now
 		}
-		le.track(lease, deadline, false)
+		le.track(lease, deadline, notWaited)
 	}
 
 	if s.tracing {
@@ -145,7 +152,7 @@ func (le *lessor) keepServing(windowOpen bool) bool {
 	if n.sim.rules.On(rules.WindowTerm) && le.term != srv.term {
 		return false
 	}
-	if le.opened != n.machine.Opened(srv.term) {
+	if le.opened != n.machine.Opened(srv.term) { // the window closed and opened again
 		return false
 	}
 
@@ -234,7 +241,8 @@ func (le *lessor) propose(op *table.Op, done func(table.Result, error)) {
 	handleResult := func(res table.Result, err error) {
 		le.inflight--
 
-		// An epoch bump overtook the op, which therefore had no effect.
+		// The table has moved to a new epoch, the high part of its tokens, since the op was proposed.
+		// The op therefore had no effect, and can safely be proposed again.
 		if err == nil && res.Outcome == table.StaleEpoch {
 			if le.running() {
 				again := *op // the log still refers to the original
@@ -282,7 +290,7 @@ func (n *node) appliedForeign(srv *server, res table.Result) {
 
 	switch res.Outcome {
 	case table.Granted, table.Transferred:
-		le.track(res.Lease, n.deadlineAfter(res.Lease.TTL), false)
+		le.track(res.Lease, n.deadlineAfter(res.Lease.TTL), notWaited)
 	case table.Freed:
 		le.forget(res.End.Name, res.End.Token)
 	}
@@ -345,6 +353,9 @@ func (le *lessor) tryRenew(req *request) bool {
 	}
 
 	tracked := &le.deadlines[req.name]
+
+	// The table still lists a lease that is overdue or whose expiry is in flight. It must not be
+	// extended.
 	if tracked.token != req.token || tracked.expiring || !le.node.clock().Before(tracked.deadline) {
 		return false
 	}
@@ -410,7 +421,7 @@ func (le *lessor) transfer(req *request) {
 	}
 	le.propose(op, func(res table.Result, err error) {
 		q.proposed = nil
-		le.setProposedTTL(req.name, 0)
+		le.clearProposedTTL(req.name)
 
 		// Both the successor and the former holder wait for a response.
 		switch {
@@ -428,7 +439,8 @@ func (le *lessor) transfer(req *request) {
 }
 
 // drain prepares a handover to fallback mode, which copies the table to the arbiter. So that no op
-// applies after the copy, it waits for the pending proposals and then for a barrier (section 8, S9).
+// applies after the copy, it waits for the pending proposals and then for a barrier
+// (docs/design/protocol.md, section 8; S9).
 func (n *node) drain(action authority.Drain) {
 	end := n.doneOnce(action)
 

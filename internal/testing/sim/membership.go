@@ -17,6 +17,9 @@ import (
 //     node becomes a candidate before it becomes a voter (W6).
 //   - The voter record tells a node that has taken over whose logs to search for leases. It must be
 //     empty while the voters change, or that search could ask the wrong servers (A4).
+//
+// The labels are rules of docs/design/protocol.md. The arbiter is the external store that says who may
+// grant leases.
 
 // configuration is a Raft group's membership. Logs share it, so a change creates a new one.
 type configuration struct {
@@ -83,7 +86,7 @@ func (srv *server) reconcileMembers() {
 	current := srv.config()
 	for _, peer := range srv.group.servers {
 		switch {
-		case !current.members.contains(peer):
+		case !current.members.contains(peer): // add it, without a vote, if its node still runs it
 			if peer.node.server == peer && srv.connectedTo(peer) {
 				srv.configure(current.voters, current.members.with(peer))
 				return
@@ -128,6 +131,7 @@ func (srv *server) seesReplacement(peer *server) bool {
 }
 
 // mayPromote reports whether peer has the whole log, is reachable and is a takeover candidate.
+// rules.On is always true, except in the test that shows why the last condition is needed.
 func (srv *server) mayPromote(peer *server) bool {
 	if srv.match[peer.id] != len(srv.log) || !srv.reaches(peer) {
 		return false
@@ -142,6 +146,7 @@ func (srv *server) changeVoters(voters, members serverSet) {
 	n := srv.node
 	from := srv.config()
 
+	// The node reports this to the machine as its request. It lapses unless a later tick repeats it.
 	srv.changingVotersUntil = s.now + 2*s.heartbeat
 	n.scheduleDrive()
 	if !n.machine.MayChangeVoters() {
@@ -186,6 +191,8 @@ func (srv *server) voters() authority.Voters {
 		slices.Sort(config.voterIDs)
 	}
 
+	// Each entry points to the configuration in force. If the one before the last committed entry has
+	// this one, then the change is committed, and so is an entry after it.
 	stable := srv.isLeader && srv.commit > 0 && srv.entryAt(srv.commit-1).config == config
 	return authority.Voters{IDs: config.voterIDs, Stable: stable}
 }

@@ -14,9 +14,10 @@ import (
 
 // node is a simulated cluster member. This file holds its state and what a crash does to it.
 //
-// At its center is the production authority.Machine, which decides whether and how the node may
-// grant leases: as the Raft leader, through the arbiter's registers in fallback mode, or not at
-// all. The machine does no I/O. The node does that for it; see driver.go.
+// At its center is the production authority.Machine, which decides whether and how the node may grant
+// leases: as the Raft leader, through the arbiter's registers in fallback mode, or not at all. The
+// arbiter is an external store, and its root register records that decision for the cluster. The
+// machine does no I/O. The node does that for it; see driver.go.
 //
 // The same node value lasts for the whole run. A restart replaces what a real process would have
 // kept in memory.
@@ -40,7 +41,7 @@ type node struct {
 	version        arbiter.Version    // version of root
 	wake           Time               // when the machine's timer fires; none is set unless it is in the future
 	driveScheduled bool
-	unanimous      bool // promises, not a write to the arbiter, last extended the window; only for Counts
+	unanimous      bool // it leads by the others' promises not to take over; only for Counts
 
 	// lastProposal is when the latest proposal of each part reaches the log. Later ones queue
 	// behind it.
@@ -70,8 +71,8 @@ func (n *node) start() {
 		ElectionTimeout:  cmp.Or(s.profile.ElectionTimeout, s.lease/5),
 		Nonce:            func() [16]byte { return nonce(n.rng) },
 
-		// Every start has a different key. Proofs of grant thus verify on other nodes only if all
-		// use the key from the root register, as they should.
+		// Every start has a different key. Proofs, the signatures that come with grants, thus verify
+		// on other nodes only if all use the key from the root register, as they should.
 		ProofKey: proof.Key{1, byte(n.id), byte(n.generation)},
 	})
 	n.root = authority.Root{}

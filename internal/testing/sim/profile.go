@@ -26,7 +26,7 @@ type Profile struct {
 	Leases          []time.Duration // choices for the authority lease
 	ElectionTimeout time.Duration   // sets the nodes' polls and timeouts; 0 means a fifth of the authority lease
 	Members         bool            // nodes advertise their addresses in the root register
-	Ephemeral       bool            // the members are ephemeral; needs Members
+	Ephemeral       bool            // members have no lasting identity; needs Members
 	Bump            uint32          // the leader starts a new epoch once it has used this many tokens
 	Raise           uint32          // if not 0, an operator raises the epoch by this much instead
 

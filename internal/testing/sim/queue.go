@@ -135,7 +135,8 @@ func (q *queue) pop() (heapItem, event) {
 	return first, e
 }
 
-// at schedules do at time t, or now if t has passed. The owner may be nil.
+// at schedules do at time t, or now if t has passed. The owner may be nil, for an event that no crash
+// or pause affects. The part is then ignored.
 func (s *Sim) at(t Time, owner *process, part processPart, do func()) {
 	e := event{owner: owner, part: part, do: do}
 	if owner != nil {

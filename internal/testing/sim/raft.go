@@ -19,8 +19,8 @@ import (
 // outcome is unknown. The rest is simplified. An RPC and its response are one function call on the
 // peer, a leader sends its whole log, and only leaders apply entries to the lease table.
 
-// group is a Raft cluster. A run can have several, because nodes replace a group that stays without
-// a leader. The arbiter's root register names the one that may act.
+// group is a Raft cluster. A run can have several, because nodes replace a group that stays without a
+// leader. The root register of the arbiter, an external store, names the one that may act.
 type group struct {
 	sim        *Sim
 	id         leases.ID
@@ -67,7 +67,7 @@ type server struct {
 	proposals []*proposal // appended in this term, and without a result
 
 	// State of a change of the voters; see changeVoters.
-	changingVotersUntil Time // the voter record stays empty until then
+	changingVotersUntil Time // the arbiter's list of the voters stays empty until then
 	changeDelayedUntil  Time // a delayed change reaches the log then
 }
 
@@ -83,7 +83,9 @@ type entry struct {
 }
 
 // skipped reports whether the entry's op must be ignored, because it was decided in one term and
-// reached the log in another. What the leader knew when it decided may no longer be true (S41).
+// reached the log in another. What the leader knew when it decided may no longer be true (S41 in
+// docs/design/protocol-rationale.md). set.On is always true, except in the test that shows why this
+// rule is needed.
 func (e *entry) skipped(set rules.Set) bool {
 	return set.On(rules.DecidedTerm) && e.decidedTerm != e.term
 }
@@ -401,7 +403,8 @@ func (srv *server) propose(
 // everything that earlier leaders committed.
 func (srv *server) caughtUp() bool { return srv.isLeader && srv.applied >= srv.termStart }
 
-// hasQuorum reports whether a majority of the voters confirms srv as the leader of term (N4).
+// hasQuorum reports whether a majority of the voters confirms srv as the leader of term (rule N4 of
+// docs/design/protocol.md).
 func (srv *server) hasQuorum(term uint64) bool {
 	if !srv.isLeader || srv.term != term {
 		return false

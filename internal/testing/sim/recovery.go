@@ -28,8 +28,10 @@ func (s *Sim) checkRecovery() {
 
 // recoveryLimit returns how long the cluster may take to recover.
 func (s *Sim) recoveryLimit() time.Duration {
-	// The longest way back leads through a takeover, a grace period, a rebootstrap and an import.
-	// Allow for it twice, and for the messages and writes that are still delayed.
+	// The longest way back has four steps: a takeover into fallback mode, a grace period in which the
+	// old leases run out, the forming of a new Raft group, and the import of the leases into it. The
+	// grace period lasts for the ceiling, which is the longest allowed TTL. Allow for it twice, and
+	// for the messages and writes that are still delayed.
 	gracePeriod := leases.AddDrift(s.root.Ceiling())
 	longestWay := 4*s.lease + s.rebootstrapAfter + gracePeriod
 	limit := 2*longestWay + s.profile.LateBy
@@ -62,7 +64,8 @@ func (s *Sim) heal() {
 	s.delayLogRead = nil
 	s.delayResult = nil
 
-	// Stop the random faults. LoseSurvey stays, because a survey only shortens the grace period.
+	// Stop the random faults. LoseSurvey stays, because a survey, which collects the leases from the
+	// Raft logs after a takeover, only shortens the grace period.
 	s.profile.Lose = 0
 	s.profile.LoseResponse = 0
 	s.profile.LateWrite = 0
@@ -88,7 +91,10 @@ func (s *Sim) heal() {
 
 // probe tries to acquire a lease, again and again, until that shows that the cluster has recovered.
 func (s *Sim) probe() {
-	// A handover pins the cluster in fallback mode, and one may have finished since the last probe.
+	const wait, noWait = true, false // whether an acquire queues
+
+	// A handover, the planned change to fallback mode, pins the cluster there until an operator
+	// allows the return. One may have finished since the last probe.
 	for _, n := range s.nodes {
 		n.machine.Unpin()
 	}
@@ -96,7 +102,7 @@ func (s *Sim) probe() {
 	c := s.clients[probeClient]
 	if s.profile.usesDelegation() {
 		if sub := c.attempts[delegated]; sub == nil || sub.holder.Err() != nil {
-			c.begin(delegated, time.Second, true)
+			c.begin(delegated, time.Second, wait)
 		}
 	}
 
@@ -106,10 +112,10 @@ func (s *Sim) probe() {
 	case holding && s.showsRecovery(a):
 		s.recovered = true
 		return
-	case holding:
+	case holding: // too early, so try again for a newer grant
 		a.relinquish(release)
 	case c.needsAttempt(probe):
-		c.begin(probe, s.lease, false)
+		c.begin(probe, s.lease, noWait)
 	}
 
 	s.after(s.lease/4, nil, driver, s.probe)
@@ -118,6 +124,8 @@ func (s *Sim) probe() {
 // showsRecovery reports whether a's lease was granted in the current Raft epoch of a healthy cluster.
 // If the run uses delegation, some client must also hold the delegated name.
 func (s *Sim) showsRecovery(a *attempt) bool {
+	// A token's high part is the epoch of its grant, and RaftEpoch is the one in which Raft mode
+	// began.
 	grantedByRaft := s.root.Mode == authority.Raft && a.holder.Token().Epoch() >= s.root.RaftEpoch
 	if !grantedByRaft || !s.healthy() {
 		return false
@@ -129,7 +137,8 @@ func (s *Sim) showsRecovery(a *attempt) bool {
 	return slices.ContainsFunc(s.histories[delegated].holders, (*attempt).valid)
 }
 
-// healthy reports whether all nodes vote in the current Raft group and exactly one may serve.
+// healthy reports whether all nodes vote in the current Raft group and exactly one may serve. A
+// leader may do so while its window, in which no other node can take over, is open.
 func (s *Sim) healthy() bool {
 	openWindows := 0
 	for _, n := range s.nodes {

@@ -45,10 +45,10 @@ type request struct {
 	session leases.ID    // identifies the holder
 	attempt leases.ID    // the same in all retries of one acquire
 	token   tokens.Token // 0 before the grant
-	proof   leases.Proof // shows a reclaim's recipient that the token was granted
+	proof   leases.Proof // a signature from the grant, which a reclaim must present
 	ttl     time.Duration
 	wait    bool          // an acquire queues if the name is held
-	epoch   uint32        // of the grace period that a reclaim is for
+	epoch   uint32        // identifies the takeover that a reclaim is for
 	sent    clock.Instant // on the client's clock
 }
 

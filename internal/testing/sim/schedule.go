@@ -9,6 +9,10 @@ import (
 // A schedule is the list of things that happen to a cluster from outside: faults, client requests and
 // operator commands, each at a fixed time. It is generated before the run and is plain data, so that
 // a failure report can print it and Shrink can remove steps from it. apply.go executes the steps.
+//
+// The arbiter is an external store. When the Raft leader is lost, a candidate takes over, and the
+// nodes serve through the arbiter in fallback mode. A delegate is a node that grants the names of one
+// domain from its memory.
 
 // Step is one event of a schedule. Its Kind says which of the other fields matter.
 type Step struct {

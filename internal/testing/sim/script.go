@@ -27,7 +27,8 @@ type stage struct {
 	invariant string
 }
 
-// maxStageLeases is the longest that any stage may wait, in authority leases.
+// maxStageLeases is the longest that any stage may wait, in authority leases. That unit, Sim.lease,
+// is how long a Raft leader may serve after one write to the arbiter.
 const maxStageLeases = 30
 
 // script runs the stages in order. It gives up if one is still waiting when the faults end.
@@ -82,7 +83,7 @@ func quiet(lease time.Duration, nodes int) *Profile {
 		Nodes:    []int{nodes},
 		Leases:   []time.Duration{lease},
 		TTLs:     []float64{1},
-		Bump:     1 << 20,
+		Bump:     1 << 20, // more tokens than any script uses
 		Lateness: 1,
 	}
 }
@@ -105,7 +106,8 @@ func (s *Sim) wait(d time.Duration) stage {
 }
 
 // settled returns a stage that waits until the cluster has formed, with all nodes but a spare as
-// voters and takeover candidates, and then makes node i its serving leader.
+// voters and as candidates, which may take over from the leader, and then makes node i its serving
+// leader.
 func (s *Sim) settled(i int) stage {
 	size := len(s.nodes)
 	if s.profile.Spare {
@@ -134,7 +136,8 @@ func (s *Sim) retryAcquire(c, name int, ttl time.Duration) stage {
 
 		if s.now >= nextTry && s.clients[c].needsAttempt(name) {
 			nextTry = s.now + s.lease/20
-			s.acquire(c, name, ttl, false)
+			const wait = false
+			s.acquire(c, name, ttl, wait)
 		}
 		return false
 	})

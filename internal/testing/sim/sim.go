@@ -5,8 +5,9 @@
 // the network, the arbiter and the clocks. Nodes and clients crash, pause and lose data. Messages
 // are dropped, delayed and duplicated. A run uses one goroutine and depends only on its Config.
 //
-// Start at Run. The promises that a run checks are in invariants.go. Labels such as W4 name rules
-// of the specification, and labels such as S39 and V1 name counterexamples in its rationale.
+// Start at Run. The promises that a run checks are in invariants.go. Labels such as W4 name rules of
+// that document, and labels such as S39 and V1 name counterexamples in
+// docs/design/protocol-rationale.md.
 //
 // Tests pin seeds that are known to cause a violation. A change to the order of random draws or of
 // scheduled events changes what every seed does.
@@ -184,7 +185,7 @@ func newSim(cfg Config) *Sim {
 // no node has claimed yet.
 func (s *Sim) initArbiter() {
 	regs := make([]arbiter.Register, s.heartbeatKey(maxNodes))
-	for key := range 1 + s.params.Shards.Count {
+	for key := range firstShardKey + s.params.Shards.Count { // the heartbeats stay unwritten
 		regs[key] = arbiter.Register{Version: unclaimedVersion, Nonce: arbiter.Nonce{1}}
 	}
 	regs[rootKey].Data = authority.Root{Cluster: leases.ID{1}, Params: s.params}.Encode()

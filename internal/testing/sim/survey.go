@@ -13,7 +13,8 @@ import (
 // A node that takes over from a Raft leader does not know which leases are held, so it grants none
 // during a grace period. A survey ends that period early. The node asks the voters for the leases in
 // their Raft logs, until it has heard from so many that one of them must have every committed entry.
-// It then installs the leases of the most recent log in the arbiter (section 5a).
+// It then installs the leases of the most recent log in the arbiter (docs/design/protocol.md, section
+// 5a). The arbiter is the external store that holds the leases after a takeover.
 //
 // Package survey makes the decisions. This file carries its messages, and gives it logs to read.
 
@@ -81,6 +82,8 @@ func (n *node) requestLog(peer *node, receive func(serverID string, resp survey.
 				return
 			}
 
+			// The response is lost if the peer has replaced its server, or n has crashed, since the
+			// request.
 			sameParties := peer.server == srv && n.generation == generation
 			if sameParties && s.linked(peer, n) {
 				n.after(peer.latency(), func() { receive(srv.serverID, resp) })

@@ -13,6 +13,9 @@ import (
 //
 // A client that gets no response sends its acquire again, with the same random attempt ID. The retry
 // may find its attempt waiting, proposed, granted or withdrawn, and is not treated as a new request.
+//
+// The lessor is the part of a Raft leader that serves leases. Labels such as S53 are counterexamples
+// in docs/design/protocol-rationale.md.
 
 // waitQueue holds one node's pending acquires for one name, in FIFO order. Only one at a time is
 // proposed as an op, so that none overtakes another.
@@ -121,14 +124,16 @@ func (le *lessor) acquire(req *request) {
 }
 
 // grantedTo reports whether lease was granted to req's attempt. The session alone is not enough,
-// because two attempts of one client must not share a token (S21).
+// because two attempts of one client must not share a token (S21). rules.On is always true, except in
+// the test that shows why a rule is needed.
 func (le *lessor) grantedTo(lease *leases.Lease, req *request) bool {
 	otherAttempt := le.node.sim.rules.On(rules.AttemptMatches) && lease.Attempt != req.attempt
 	return lease.Session == req.session && !otherAttempt
 }
 
 // repeatGrant returns the same token to a retried attempt. It does not extend the lease, because the
-// client counts the TTL from its first request (S40).
+// client counts the TTL from its first request (S40). The quorum check keeps a deposed leader from
+// answering out of a stale table.
 func (le *lessor) repeatGrant(req *request, granted *leases.Lease) {
 	le.quorumCheck(func(confirmed bool) {
 		lease := le.find(req.name)
@@ -150,7 +155,8 @@ func (le *lessor) advanceAll() {
 	}
 }
 
-// advance proposes the first waiter's acquire, if the name is free and its TTL may be granted.
+// advance proposes the first waiter's acquire, if the name is free and its TTL is within the
+// cluster's current limit (see ceilingState).
 func (le *lessor) advance(name int) {
 	q := &le.queues[name]
 	if !q.canPropose() || le.find(name) != nil {
@@ -175,7 +181,7 @@ func (le *lessor) finishAcquire(name int, res table.Result, err error) {
 	req := pending.request
 
 	q.proposed = nil
-	le.setProposedTTL(name, 0)
+	le.clearProposedTTL(name)
 
 	if err != nil {
 		n.fail(req, err)
@@ -198,7 +204,8 @@ func (le *lessor) finishAcquire(name int, res table.Result, err error) {
 }
 
 // grant sets a new lease's first deadline and responds. A client that waited may have died since, so
-// it gets a short deadline, which keeps it from blocking the name for a whole TTL (section 3, S45).
+// it gets a short deadline, which keeps it from blocking the name for a whole TTL
+// (docs/design/protocol.md, section 3; S45).
 func (le *lessor) grant(pending *pendingAcquire, lease *leases.Lease) {
 	n := le.node
 
