@@ -14,6 +14,9 @@ import (
 // This file handles one attempt at a key that the plan has chosen. The worker acquires the job's
 // lease, calls back to record the start in the cluster, and does the work. Its result then decides
 // whether the plan moves on, retries the key or waits for an operator.
+//
+// A key names a piece of work that should complete once: a scheduled time, or a run that an operator
+// has requested, which is called a trigger. The cluster keeps a record of each key's latest attempt.
 
 // briefTimeout limits the calls that would delay a stop. They can be cut short, because a later start
 // or check learns the same from the records.
@@ -39,7 +42,8 @@ func (s *Scheduler) attempt(ctx context.Context, t task) error {
 	wait := max(untilNext.Round(time.Second), s.cfg.Timeout)
 
 	// If this host is suspended beyond staleAt, another site may have completed the key, and that
-	// record may have expired. A start would then repeat the work.
+	// record may have expired. A start would then repeat the work. Every cluster keeps a record for at
+	// least runs.MinRetention, and cfg.Clock keeps counting during a suspension.
 	staleAt := s.cfg.Clock.Now().Add(wait + runs.MinRetention)
 
 	result := s.worker.Attempt(ctx, Attempt{
@@ -103,7 +107,7 @@ func (s *Scheduler) recordAfter(ctx context.Context, attempt runs.Run) runs.Run 
 }
 
 // notify passes on a result that may need a hook. A success goes straight to the hooks. Anything else
-// goes to the monitor, which makes sure that only one site reports it.
+// goes to the monitor, which agrees with the other sites' monitors on which of them reports it.
 func (s *Scheduler) notify(t task, result Result) {
 	event := Event{Run: result.Run, TriggeredAt: t.trigger.At}
 
@@ -143,7 +147,8 @@ func (s *Scheduler) handleResult(ctx context.Context, t task, result Result) err
 		return result.Err // the caller must learn that it leaves work unfinished
 
 	case result.Outcome == Held && s.plan.expired(t, time.Now()):
-		// The plan will choose a later time. The monitor reports this one, unless the holder completes it.
+		// Another client held the lease until a later time replaced this one. The plan will choose that
+		// time. The monitor reports this one, unless the holder completes it.
 
 	case result.Outcome == Held:
 		// The plan is unchanged, so the worker queues for the lease again, in case the holder fails.

@@ -43,7 +43,8 @@ const (
 // trigger. A change of phase is sent early, so that operators see it at once.
 //
 // A job is active from Add. It is stopping from Drain or Remove, and draining once that has taken
-// longer than a restart should. Only Remove takes it out of the heartbeats.
+// longer than a restart should. Only Remove takes it out of the heartbeats. Before it stops, it is
+// blocked while an error keeps it from being scheduled.
 type Group struct {
 	client    Client
 	owner     leases.Owner
@@ -286,7 +287,7 @@ func (g *Group) nextHeartbeat(id leases.ID) (_ runs.Heartbeat, sent chan struct{
 	}
 
 	if !g.unsent {
-		return h, make(chan struct{})
+		return h, make(chan struct{}) // nothing has changed, so nobody waits for this one
 	}
 
 	g.unsent = false

@@ -33,15 +33,17 @@ const (
 )
 
 // monitor reports a job's keys that do not complete: scheduled times that were missed, and keys that
-// were given up. A report is a log line and a call of the OnFailure hook.
+// were given up, which means that their last allowed attempt did not succeed. A report is a log line
+// and a call of the OnFailure hook.
 //
 // The scheduler could report its own failures, but it cannot report a time that it never tried, as
 // when an earlier run hangs. So the monitor has its own goroutine, and compares the cluster's records
 // with the schedule. It need not know why a time did not run. Each check has three steps:
 //
-//  1. Find the suspects, from the job as the scheduler last observed it. If there are none, the check
-//     makes no calls.
-//  2. Read each suspect's record. It is then settled, incomplete, or stays open for the next check.
+//  1. Find the suspects, the keys that may need a report, from the job as the scheduler last observed
+//     it. If there are none, the check makes no calls.
+//  2. Read each suspect's record. It is then settled (it needs no report), incomplete (it needs one),
+//     or stays open for the next check.
 //  3. Claim each incomplete key in the cluster. Every site has a monitor, and only the one that wins
 //     the claim reports it.
 //
@@ -56,7 +58,7 @@ type monitor struct {
 
 	mu    sync.Mutex    // guards the next three fields, which the scheduler sets
 	job   runs.Job      // the latest observation; zero before the first
-	lag   time.Duration // see plan.lag
+	lag   time.Duration // how long after this host the cluster's clock reaches a time
 	ended []Event       // the attempts that have ended, and are not yet in open
 
 	// Only the monitor's goroutine uses the rest.
@@ -231,6 +233,10 @@ func lastDecided(job runs.Job) time.Time {
 }
 
 // cutoffs says which times of a schedule should be done. The zero value says that none should.
+//
+// Take an hourly job without catch-up or start delay, and runs.MaxLate of 10 minutes. At 05:05, both
+// cutoffs are just before 05:00. At 05:15, late is 05:05: the time 05:00 may still run, but should
+// have started.
 type cutoffs struct {
 	schedule *runs.Schedule
 	expired  time.Time // times up to this one no longer run, because later ones have replaced them
@@ -249,16 +255,19 @@ func (m *monitor) cutoffs(job runs.Job, now time.Time) cutoffs {
 		}
 	}
 
-	// Find the oldest key that may still run. Include one time from before the schedule took effect,
-	// because the last time of the previous schedule runs in its place.
-	beforeChange := schedule.Latest(job.Since).Add(-time.Second)
+	// Find the oldest key that may still run. Include one time from before the schedule took effect at
+	// job.Since, because the last time of the previous schedule runs in its place. job.Due makes that
+	// substitution, and returns zero if there is no such time.
+	beforeChange := schedule.Latest(job.Since).Add(-resolution)
 	oldest := m.cfg.Policy.oldestDue(schedule, beforeChange, now)
 	oldestKey := cmp.Or(job.Due(schedule, oldest), oldest)
-	expired := earliest(oldestKey.Add(-time.Second), now)
+	expired := earliest(oldestKey.Add(-resolution), now)
 
-	// A scheduler that has just started is about to run the times that are late.
+	// A scheduler that has just started is about to run the times that are late, so at first only the
+	// expired ones count.
 	late := expired
-	if time.Since(m.firstCheckAt) >= runs.MaxLate {
+	hadTimeToCatchUp := time.Since(m.firstCheckAt) >= runs.MaxLate
+	if hadTimeToCatchUp {
 		late = latest(expired, now.Add(-runs.MaxLate-m.cfg.Policy.StartDelay))
 	}
 
@@ -281,7 +290,7 @@ func (m *monitor) suspects(job runs.Job, limits cutoffs) []suspect {
 		}
 	}
 
-	// The last time of the previous schedule is not among those.
+	// The last time of the previous schedule, job.DueAtChange, is not among those.
 	carried := runs.MissedRun(job.DueAtChange)
 	if job.DueAtChange.After(m.checked) && isDueBy(carried, limits.late) {
 		found[carried.Key] = suspectOf(carried)
@@ -319,7 +328,8 @@ func (m *monitor) settle(r runs.Run) {
 	delete(m.open, r.Key)
 }
 
-// forgetUnlisted limits the size of m.settled. It keeps the keys that could become suspects again.
+// forgetUnlisted limits the size of m.settled. It keeps the keys that could become suspects again:
+// those among the recent runs, and the times after m.checked.
 func (m *monitor) forgetUnlisted(job runs.Job) {
 	if len(m.settled) < maxSettled {
 		return
@@ -344,6 +354,7 @@ func (m *monitor) examine(ctx context.Context, job runs.Job, limits cutoffs) err
 			continue
 		}
 
+		// isIncomplete counts a retry's delay from when the monitor first saw this record.
 		if current != s.Run || s.unchangedSince.IsZero() {
 			s.Run = current
 			s.unchangedSince = time.Now()
@@ -396,7 +407,7 @@ func (m *monitor) isIncomplete(s suspect, limits cutoffs) bool {
 		return true
 	}
 
-	// The key awaits a retry. It is incomplete if no site has made that long after it was due.
+	// The key awaits a retry. It is incomplete if that is long overdue, and no site has started it.
 	retryAt := s.unchangedSince.Add(m.cfg.Policy.retryDelay(m.cfg.Schedule, r))
 	return time.Since(retryAt) >= runs.MaxLate
 }

@@ -67,7 +67,8 @@ func (p Policy) Validate() error {
 	return nil
 }
 
-// startOptions returns the limits that the run record enforces for all sites.
+// startOptions returns the limits that the cluster enforces for all sites. An attempt that was
+// stopped from outside counts towards MaxAttempts, but not towards MaxFailures.
 func (p Policy) startOptions() runs.StartOptions {
 	if p.NoRetry {
 		return runs.StartOptions{MaxAttempts: 1, MaxFailures: 1}
@@ -93,11 +94,14 @@ func (p Policy) retryDelay(s *runs.Schedule, attempt runs.Run) time.Duration {
 // oldestDue returns the first scheduled time after the given one that may still run at now. Of the
 // times that have come, those are the latest and the CatchUp before it. It ignores StartDelay, or a
 // standby would run the times that the preferred site has dropped.
+//
+// For an hourly job at 05:30, with after at 01:00, that is 05:00 without CatchUp, and 03:00 with a
+// CatchUp of 2. With after at 05:00, it is 06:00.
 func (p Policy) oldestDue(s *runs.Schedule, after, now time.Time) time.Time {
 	// Step back over the latest time, and over those to catch up on.
 	before := now
 	for range p.CatchUp + 1 {
-		before = s.Latest(before).Add(-time.Second)
+		before = s.Latest(before).Add(-resolution)
 		if !before.After(after) {
 			break
 		}

@@ -20,6 +20,9 @@ import (
 //	state    context, number of versions, and the versions in the order of their dots
 //	version  dot, token, writer, n, deleted flag, data, node, site, time
 //
+// n orders the writes under one fencing token. The time is in Unix milliseconds. There is no format
+// version here: on disk, the enclosing record has one (see node/internal/disk/savefile).
+//
 // The encodings are canonical: a value has exactly one (see package binenc). Decoding limits every
 // length, so that damaged input cannot exhaust memory. Its errors match vclock.ErrMalformed, and
 // decoded values never alias the input.
@@ -38,9 +41,12 @@ func DefaultDecodeLimits() DecodeLimits {
 }
 
 const (
-	maxSiblings    = 16 * checkpoints.MaxSiblings // versions of one key in a message
-	maxNodeName    = 63                           // bytes in a node or site name
-	minVersionSize = 40                           // bytes in the smallest encoded version
+	maxSiblings = 16 * checkpoints.MaxSiblings // versions of one key in a message
+	maxNodeName = 63                           // bytes in a node or site name
+
+	// minVersionSize is the bytes in the smallest encoded version: 16 each for the dot's actor and the
+	// writer, and one each for the dot's counter and the seven other fields.
+	minVersionSize = 40
 )
 
 // AppendKey appends the canonical encoding of k.
@@ -56,7 +62,7 @@ func ReadKey(b []byte) (k checkpoints.Key, rest []byte, err error) {
 	return k, r.Rest(), r.Err()
 }
 
-// AppendState appends the canonical encoding of s.
+// AppendState appends the canonical encoding of s. A State keeps its versions sorted by dot.
 func AppendState(b []byte, s checkpoints.State) []byte {
 	b = s.Context.AppendBinary(b)
 	b = binary.AppendUvarint(b, uint64(len(s.Versions)))
@@ -156,5 +162,6 @@ func (r *reader) state(limits DecodeLimits) checkpoints.State {
 	return s
 }
 
-// intern shares one copy of the names that many keys and versions repeat.
+// intern shares one copy of the names that many keys and versions repeat. It keeps no handle, so a
+// call after a garbage collection may make another copy, which costs only memory.
 func intern(b []byte) string { return unique.Make(string(b)).Value() }

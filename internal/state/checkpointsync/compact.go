@@ -27,6 +27,12 @@ import (
 // Second, it is removed once every peer has since reported the same generation and no unstable
 // copy. This proves that all members held it at the same time, so none has sent out an older copy
 // since. It also ensures termination: a peer with an unstable copy would send it back.
+//
+// Both phases compare values of keyTracker.seq, a counter of local changes. With one peer p:
+//
+//	a key is deleted at seq 7                     e.since = 7
+//	an exchange that began at 7 completes         p.exchanged = 7, so the garbage is stable: e.stableAt = 8
+//	one that began at 8 finds no unstable copy    p.clean[e.bucket] = 8, so the key is removed
 
 // isDeleted reports whether s has no version other than tombstones.
 func isDeleted(s checkpoints.State) bool {
@@ -103,17 +109,21 @@ func (r *Replica) compact() {
 
 // stableAtPeers reports whether every peer has reported no unstable copy since e became stable.
 func (r *Replica) stableAtPeers(e *entry) bool {
-	if !r.cfg.rules.On(rules.CompactTwoPhases) {
+	if !r.cfg.rules.On(rules.CompactTwoPhases) { // On is always true outside tests
 		return true
 	}
 
 	for _, p := range r.peers {
-		if p.clean[e.bucket] < e.stableAt {
+		if !p.reportedStable(e) {
 			return false
 		}
 	}
 	return true
 }
+
+// reportedStable reports whether an exchange with p, begun after e's garbage became stable here, has
+// found no unstable copy at p. Exchanges record that for a whole bucket of keys.
+func (p *peer) reportedStable(e *entry) bool { return p.clean[e.bucket] >= e.stableAt }
 
 // tokensIssued reports whether the lease table has caught up with a deleted key's tokens. Once the
 // key is removed, only the table can reject stale writes.
@@ -174,7 +184,8 @@ func (r *Replica) merge(from *peer, ks keyState) {
 	}
 
 	// Likewise, the peer's current process had all garbage that is stable here. If its whole state
-	// lacks some, the peer has finished the second phase, and this member can follow.
+	// lacks some, the peer has finished the second phase, and this member can follow. A part of a large
+	// state proves nothing, because it leaves out dots anyway.
 	peerHadGarbage := e != nil && e.hasStableGarbage() && r.tracker.gen.actors[from.actor]
 	if peerHadGarbage && ks.Extent == extentWhole {
 		removed := e.garbage.Minus(ks.State.Context)
@@ -207,8 +218,8 @@ func (p *peer) blocksCompaction(e *entry) bool {
 	case p.actor.IsZero(): // the generation is unknown until p connects
 		return true
 	case e.hasStableGarbage():
-		return p.clean[e.bucket] < e.stableAt
-	default:
+		return !p.reportedStable(e)
+	default: // the first phase waits for an exchange that began after the garbage last changed
 		return p.exchanged < e.since
 	}
 }

@@ -19,11 +19,19 @@ import (
 // Each write is identified by a dot: the process (actor) that accepted it, and a counter. A put
 // carries a context, the set of dots that its writer has seen, and replaces the versions with those
 // dots. The receipt gives the writer the context for its next put.
+//
+// The levels of confirmation are Local (this member), TwoSites and All. A client that asks for Auto
+// gets TwoSites, or else OneSite if the other site does not respond. An actor is retired once it is
+// known to be no member's current process. Compaction then removes its dots (see compact.go).
 
 // pendingWrite is a write that is stored locally and awaits confirmation.
 type pendingWrite struct {
-	key     checkpoints.Key
-	seq     uint64 // keyTracker.seq of this write or a later change to the key; 0 if the key is absent
+	key checkpoints.Key
+
+	// seq is the value of keyTracker.seq, the counter of local changes, at this write or a later change to
+	// the key. A peer that has the changes up to seq has the write. It is 0 if the key is absent.
+	seq uint64
+
 	want    peers.Confirmation
 	acked   map[string]bool // IDs of peers that have stored it
 	receipt peers.Receipt   // updateReceipt derives Confirmed and Missing from acked
@@ -44,7 +52,8 @@ const otherSiteTimeout = time.Second
 // *peers.UnconfirmedError, or peers.ErrBehind if nothing was stored yet.
 //
 // With peers.Auto, the receipt can show peers.OneSite. The caller must then store the write's
-// Watermark before it acknowledges the write.
+// Watermark in the arbiter before it acknowledges the write, so that a read at the other site can
+// tell that it lacks the write.
 func (r *Replica) Put(
 	p checkpoints.Put, quota *quotas.Quota, at int64, want peers.Confirmation, done func(peers.Receipt, error),
 ) (cancel func()) {
@@ -101,7 +110,7 @@ func (r *Replica) put(
 // also belong to retired actors and have been compacted. This process's own dots are left out,
 // because the store checks them.
 func (r *Replica) unknownDots(p checkpoints.Put) vclock.Context {
-	if !r.cfg.rules.On(rules.PutKnownDots) {
+	if !r.cfg.rules.On(rules.PutKnownDots) { // On is always true outside tests
 		return vclock.Context{}
 	}
 
@@ -137,9 +146,10 @@ func (r *Replica) writerDots(p checkpoints.Put) vclock.Context {
 func (r *Replica) nextContext(p checkpoints.Put, dot vclock.Dot) vclock.Context {
 	next := p.Next(dot)
 
-	// A writer that never reads again gains an actor with each member that it outlives. If a synced
-	// member does not know a retired actor's dots, they were compacted or lost, so the writer can forget
-	// them. If one arrives after all, its version is kept as a conflict.
+	// A writer that never reads again gains an actor with each member that it outlives. A synced member
+	// has fetched the writes that were confirmed before it started. If it does not know a retired actor's
+	// dots, they were compacted or lost, so the writer can forget them. If one arrives after all, its
+	// version is kept as a conflict.
 	if next.Len() > smallContext && r.synced {
 		next = next.Minus(r.unknownDots(p).Only(r.tracker.gen.retired))
 	}
@@ -149,7 +159,9 @@ func (r *Replica) nextContext(p checkpoints.Put, dot vclock.Dot) vclock.Context 
 	}
 
 	// All keys share this process's counter, so each Put could add an interval. Fill the gaps with
-	// every earlier local dot, except those of versions that the writer has not read.
+	// every earlier local dot, except those of versions that the writer has not read. For example, the
+	// counters 3, 7 and 12 become the interval 1-12. That replaces nothing more, because each added dot
+	// belongs to another key or to a version that is gone.
 	own := vclock.UpTo(dot.Actor, dot.Counter)
 	for _, v := range r.store.State(p.Key).Versions {
 		if !next.Has(v.Dot) {
@@ -192,7 +204,8 @@ func (r *Replica) replicate(
 		w.seq = e.changed
 	}
 
-	// A retry changes nothing, so an earlier exchange may have given a peer the write already.
+	// A retry changes nothing, so an earlier exchange, in which two members compare all their keys, may
+	// have given a peer the write already. The peer has the changes up to p.exchanged, where 0 means none.
 	for _, p := range r.sortedPeers {
 		if p.exchanged > 0 && p.exchanged >= w.seq {
 			w.acked[p.ID] = true
@@ -258,8 +271,9 @@ func (r *Replica) updateReceipt(w *pendingWrite) {
 	}
 }
 
-// atTwoSites reports whether two sites have w, or two members in a single-site cluster. New members
-// do not count, because a reader may not know of them (see member.go).
+// atTwoSites reports whether two sites have w, or two members in a single-site cluster. A member does
+// not count while it is new, that is, while some peer may not have it in its configuration. A read at
+// that peer would not ask it (see member.go).
 func (r *Replica) atTwoSites(w *pendingWrite) bool {
 	copies := 0
 	sites := map[string]bool{}

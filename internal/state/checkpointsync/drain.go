@@ -4,6 +4,9 @@ package checkpointsync
 // peers first. It needs no messages of its own: while a drain is waiting, Tick starts one exchange
 // after another (see exchange.go), and a peer that completes one has everything that this member had
 // when that exchange began.
+//
+// keyTracker.seq counts local changes. So an exchange hands over everything that a drain must if it
+// began at the drain's value of that counter, or a later one.
 
 // drainState tracks a call to Drain.
 type drainState struct {

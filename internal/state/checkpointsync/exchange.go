@@ -33,6 +33,10 @@ import (
 // compact.go). Garbage is stable at a member once that member knows that all peers have it. A bucket
 // is unclean if it has stable garbage that may not be stable at the peer yet. The evidence holds only
 // within one generation, that is, while the members and their processes stay the same.
+//
+// Each side notes keyTracker.seq, the counter of its local changes, when the exchange begins. At the
+// end, it knows that the peer has the changes up to that value. A deleted key whose garbage is stable
+// is hidden: exchanges treat it as absent, so that a peer that has removed it does not get it back.
 
 // outgoing is the initiator's side of an exchange.
 type outgoing struct {
@@ -497,6 +501,8 @@ func (r *Replica) finishExchange(p *peer, result exchangeResult) {
 	r.recordMembers(p, result.members)
 
 	// The exchange is evidence for compaction only if both members were in the current generation.
+	// p.clean then records, for each bucket, up to when its stable garbage is stable at p too. rules.On
+	// is always true outside tests.
 	current := r.tracker.gen.known() && result.ourGen == r.tracker.gen.id
 	agreed := !r.cfg.rules.On(rules.CompactGenerations) || result.ourGen == result.theirGen
 	if current && agreed {
@@ -507,8 +513,10 @@ func (r *Replica) finishExchange(p *peer, result exchangeResult) {
 		}
 	}
 
+	// An exchange in either direction serves both members, so it postpones the next periodic one.
 	p.due = r.now.Add(r.cfg.Interval + r.exchangeDelay(p))
 
+	// Compaction, a shutdown and unconfirmed writes may each have waited for p to have these changes.
 	r.compact()
 	r.recordDrain(p, result.began)
 	r.markAcked(p, func(w *pendingWrite) bool { return w.seq <= result.began })

@@ -95,7 +95,8 @@ func (s *Store) validate(p checkpoints.Put) error {
 			fmt.Sprintf("at most %d", checkpoints.MaxContext))
 	}
 
-	// A context that covered this process's future writes would make them look replaced.
+	// A context that covered this process's future writes would make them look replaced. A write's ID is
+	// the process (actor) that accepted it and a counter, and s.counter is the last one used here.
 	for interval := range p.Context.All() {
 		if interval.Actor == s.actor && interval.To > s.counter {
 			return invalid("context", "unknown write by this member", "a context returned by a read")
@@ -106,7 +107,8 @@ func (s *Store) validate(p checkpoints.Put) error {
 
 // checkLimits returns an error if p, which changes its key from before to after, exceeds a limit.
 func (s *Store) checkLimits(p checkpoints.Put, quota *quotas.Quota, before, after checkpoints.State) error {
-	// A merge can leave a key above these two limits, and its writer must still be able to save.
+	// A merge can leave a key above these two limits, and its writer must still be able to save. So a key
+	// may always keep its number of versions, and gain the one interval that the write's own ID may need.
 	if len(after.Versions) > max(len(before.Versions), s.limits.Siblings) {
 		resource := fmt.Sprintf("versions of checkpoint %q of lease %q (read before writing, or resolve conflicts)",
 			p.Key.Name, p.Key.Lease)
@@ -151,8 +153,8 @@ func (s *Store) checkBytes(p checkpoints.Put, quota *quotas.Quota, growth uint64
 		}
 	}
 
-	// A writer that is limited to a share of the total must be able to use that share, even if other
-	// rules are above theirs.
+	// A writer whose quota is Partial, that is, a share of the total, must be able to use that share even
+	// if other rules are above theirs.
 	total := s.limits.Total
 	if quota.Partial() {
 		total += s.excess()

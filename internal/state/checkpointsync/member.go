@@ -24,6 +24,9 @@ import (
 //
 // A member's ID is its name and an incarnation. A replacement is a member that takes over the name
 // of a removed one under another ID. Neither rule applies to that change.
+//
+// The lists travel in exchanges, in which two members compare all their keys (see exchange.go).
+// rules.On is always true, except in tests that show why a rule is needed.
 
 // SetID changes this member's server ID after a rebootstrap, keeping its state. Close all streams
 // first, and call SetMembers afterward.
@@ -55,7 +58,8 @@ func (r *Replica) SetMembers(all []peers.Member) {
 	r.member = isMember
 
 	// A removed member keeps its copy but gets no later writes. So no put after this point may skip
-	// its watermark on the grounds that every copy has it.
+	// its watermark, the arbiter's record of it, on the grounds that every copy has it. A put can skip
+	// that only if it follows one in lastPuts (see put.go).
 	r.lastPuts = lastPuts{}
 
 	hasOwnName := func(m peers.Member) bool { return m.Name == r.cfg.Self.Name }
@@ -72,6 +76,7 @@ func (r *Replica) SetMembers(all []peers.Member) {
 	}
 	r.diffMembers(prevIDs, byID)
 
+	// Compaction starts over with the new members, and pending requests may need other peers now.
 	r.updateGeneration()
 	r.compact()
 	r.progress()
@@ -169,6 +174,9 @@ func (r *Replica) diffMembers(prevIDs []string, next map[string]peers.Member) {
 // the removed member confirmed may now be at only one other site. A complete read that omits that
 // one covers all remaining members of site, so they must fetch the writes. If none remains, every
 // member must.
+//
+// For example, a1 at site A and b1 at site B confirm a write, and a1 is removed. A read that omits B
+// relies on a2, so a2 must first fetch the write from b1.
 func (r *Replica) mustResync(site string, remaining map[string]peers.Member) bool {
 	if site == r.cfg.Self.Site {
 		return true

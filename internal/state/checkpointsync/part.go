@@ -17,6 +17,9 @@ import (
 //
 // The sender keeps no copy of the state. It builds each part from the current one, so together the
 // parts cover the state at the time the last one was built.
+//
+// For example, take the versions 4 and 5, with the context 1-5. The first part has version 4 and the
+// context 4. The last has version 5, and the context 1-3 and 5, which removes the versions 1 to 3.
 
 // maxPart limits the version bytes in a part. A part always has room for one version.
 const maxPart = 4 << 20
@@ -58,6 +61,8 @@ func (r *Replica) nextPart(k checkpoints.Key, sent vclock.Context) keyState {
 	state := r.store.State(k)
 	fits := versionBytes(state) <= uint64(r.cfg.part) && len(state.Versions) <= maxSiblings
 	if sent.IsEmpty() && fits {
+		// Stable tells the peer that any garbage in the key, such as a delete, is known to be at every
+		// member (see compact.go).
 		e := r.tracker.entry(k)
 		return keyState{Key: k, Extent: extentWhole, Stable: e == nil || !e.hasUnstableGarbage(), State: state}
 	}

@@ -27,7 +27,8 @@ type peer struct {
 	//
 	// exchanged is when the last completed exchange began, so the peer has all changes up to it. clean
 	// is the same for each bucket of keys, but counts only the exchanges in which the peer had no
-	// unstable copy of the bucket's stable garbage (see compact.go).
+	// unstable copy of the bucket's stable garbage. Garbage, such as a deleted key, is stable at a member
+	// that knows that all others have it (see compact.go).
 	exchanged uint64
 	clean     [numBuckets]uint64
 
@@ -167,12 +168,12 @@ func (r *Replica) handleAck(p *peer, b []byte) error {
 		return err
 	}
 
-	prevCount := p.sent - uint64(len(p.pushes))
+	prevCount := p.sent - uint64(len(p.pushes)) // the count in the previous ack
 	if count <= prevCount || count > p.sent {
 		return fmt.Errorf("%w: ack for push %d, want %d to %d", errUnexpected, count, prevCount+1, p.sent)
 	}
 
-	// Find up to which change the peer now has each key.
+	// Find up to which change the peer now has each key. It has the pending writes up to that change.
 	newlyAcked := count - prevCount
 	ackedSeq := map[checkpoints.Key]uint64{}
 	for _, push := range p.pushes[:newlyAcked] {

@@ -24,6 +24,9 @@ import (
 // The watermark is raised only after the put is stored and before it is acknowledged, and it never
 // decreases.
 //
+// Writes are ranked by the fencing token of the writer's lease, and then by N, which a writer
+// increases with each put. A delete leaves a tombstone, which compaction later removes.
+//
 // A PutSequence does no I/O. The caller performs each Step and reports it to Advance. Calls to
 // Advance must be serialized with those to the Replica.
 type PutSequence struct {
@@ -182,10 +185,17 @@ func (s *PutSequence) lackedOnlyTime(receipt peers.Receipt, err error) bool {
 }
 
 // watermarkSteps returns the steps between a confirmation and the put's acknowledgement.
+// The cases are:
+//
+//   - One site confirmed the put alone. The other can learn of it only from the watermark.
+//   - The put is a delete, whose watermark is raised already.
+//   - All members have the put, and it follows a recorded one. Recheck replaces the arbiter write.
+//   - The client wants more than a local copy. The watermark must be raised.
+//   - The client wants only a local copy. The watermark is optional.
 func (s *PutSequence) watermarkSteps(confirmed peers.Confirmation) []Step {
 	w := s.watermark
-	puts := s.replica.lastPuts // unlike s.lastPuts, this reflects a membership change since the start
-	ruleSet := s.replica.cfg.rules
+	puts := s.replica.lastPuts     // unlike s.lastPuts, this reflects a membership change since the start
+	ruleSet := s.replica.cfg.rules // On is always true outside tests
 
 	// The other site may have granted the lease again. The first token check keeps a former holder
 	// from blocking its successor's reads. The second proves that any successor sees the watermark.
@@ -271,7 +281,8 @@ func (s *PutSequence) failure(err error) error {
 }
 
 // CheckNotDeleted rejects a put that ranks below a delete in the arbiter. With the tombstone
-// compacted, that put would win but never reach the watermark.
+// compacted, that put would become the key's value, but reads would take the key for lost, because
+// that value ranks below the watermark.
 func (s *PutSequence) CheckNotDeleted(found Watermark) error {
 	deletedSince := found.Deleted && found.Token == s.watermark.Token && found.Compare(s.watermark) > 0
 	if !deletedSince {

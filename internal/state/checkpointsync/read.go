@@ -19,6 +19,10 @@ import (
 // A response counts only if its sender is synced, that is, has fetched the writes from before its
 // start (see syncstate.go). In a cluster with an arbiter, a complete read must also find the write
 // that the arbiter has on record (see watermark.go).
+//
+// A write's ID is a dot: the process (actor) that accepted it, and a counter. A context is a set of
+// dots. Once an actor is retired, that is, no member's current process, compaction may remove its
+// dots from the keys. A client may still present them, and that must not look like a missed write.
 
 // pendingRead is a read awaiting responses from peers.
 type pendingRead struct {
@@ -106,6 +110,7 @@ func (r *Replica) progressReads(k checkpoints.Key) {
 
 // tryFinishRead completes a read if it has enough responses.
 func (r *Replica) tryFinishRead(read *pendingRead) {
+	// outcome checks a complete read's quorum and watermark.
 	if read.complete && r.outcome(read) == readWaiting {
 		return
 	}
@@ -129,7 +134,7 @@ func (r *Replica) counts(q *peerQuery) bool {
 	if !q.responded {
 		return false
 	}
-	if !r.cfg.rules.On(rules.ReadSynced) {
+	if !r.cfg.rules.On(rules.ReadSynced) { // On is always true outside tests
 		return true
 	}
 	return q.synced && r.knows(q.members)
@@ -194,13 +199,14 @@ func (r *Replica) finishRead(read *pendingRead) {
 			result.Missing = append(result.Missing, peers.Arbiter)
 		}
 
-		// The client's next write must rank above the watermark, even if the view does not show the
-		// write that set it.
+		// The client numbers its next write from View.N. That write must rank above the watermark, even
+		// if the view does not show the write that set it.
 		if result.View.Winner == nil || incomplete {
 			result.View.N = max(result.View.N, watermark.N)
 		}
 	}
 
+	// A writer may still take its next N from an incomplete read, if its token is high enough.
 	if incomplete {
 		result.MinToken = r.minToken(read, result.View)
 	}

@@ -32,6 +32,9 @@ import (
 //     join or leave (member.go).
 //   - Deleted keys must not use memory forever, and must not come back (compact.go).
 //
+// An actor identifies one run of a member's process, and is retired once that is known to be no
+// current member. A write's ID is a dot: the actor that accepted it, and a counter.
+//
 // A message returned by Next implies that all earlier changes are stored, so a caller that persists
 // the store must flush before sending it. Each done callback runs exactly once.
 //
@@ -62,7 +65,7 @@ type Replica struct {
 	writes     []*pendingWrite // writes that await confirmation, oldest first
 	reads      []*pendingRead  // reads that await responses, oldest first
 	lastReadID uint64          // ID of the newest read
-	lastPuts   lastPuts        // replaced when the members change
+	lastPuts   lastPuts        // the latest acknowledged put to each key; replaced when the members change
 	drain      *drainState     // nil unless a Drain is waiting
 
 	// What survives a restart; see syncstate.go.
@@ -211,7 +214,8 @@ func (r *Replica) Tick(now clock.Instant) {
 		r.confirm(w)
 	}
 
-	// Nothing tells the replica when the lease table catches up with a tombstone's token.
+	// A deleted key is removed only once the lease table has caught up with its token. Nothing tells the
+	// replica when that happens, so it tries at intervals.
 	if !r.now.Before(r.nextCompaction) {
 		r.nextCompaction = r.now.Add(r.cfg.Interval)
 		r.compact()
@@ -220,7 +224,9 @@ func (r *Replica) Tick(now clock.Instant) {
 	r.checkDrained()
 }
 
-// exchangeDue reports whether it is time to start an exchange with p.
+// exchangeDue reports whether it is time to start an exchange with p. That is at once during a Drain,
+// and otherwise at the periodic time. It is sooner, but at a limited rate, if pushes to p were dropped
+// or p has yet to list a new member.
 func (r *Replica) exchangeDue(p *peer) bool {
 	if r.drain != nil || !r.now.Before(p.due) {
 		return true

@@ -82,7 +82,8 @@ func (s *Store) Len() int { return len(s.keys) }
 func (s *Store) Bytes() uint64 { return s.bytes }
 
 // Newest returns the highest token seen for a lease, or 0 if it has no keys. Forgetting the token
-// is safe because compaction waits for the lease table to catch up with it.
+// is safe: compaction removes a deleted key only once the lease table has issued its token, and the
+// table then rejects older ones.
 func (s *Store) Newest(lease string) tokens.Token { return s.usage(lease).newest }
 
 // usage returns the usage of a lease, which is zero if it has no keys.
@@ -145,7 +146,7 @@ func (s *Store) Put(p checkpoints.Put, quota *quotas.Quota, node, site string, a
 // findExisting returns the greatest version by p's writer that is p or supersedes it, and whether
 // there is one. It fails if the writer has used p's token and N for different content.
 func (s *Store) findExisting(state checkpoints.State, p checkpoints.Put) (checkpoints.Version, bool, error) {
-	if !s.rules.On(rules.PutDeduplicate) {
+	if !s.rules.On(rules.PutDeduplicate) { // On is always true outside tests
 		return checkpoints.Version{}, false, nil
 	}
 
@@ -173,7 +174,8 @@ func sameContent(v checkpoints.Value, p checkpoints.Put) bool {
 	return v.Deleted == p.Delete && bytes.Equal(v.Data, p.Data)
 }
 
-// withDuplicates extends seen with the duplicates of its versions, since a View lists only one.
+// withDuplicates extends seen with the duplicates of its versions. A read shows a client only one
+// version of each put, so the client cannot name the others.
 func (s *Store) withDuplicates(state checkpoints.State, seen vclock.Context) vclock.Context {
 	if !s.rules.On(rules.PutDuplicates) {
 		return seen
@@ -209,8 +211,8 @@ func (s *Store) checkOrder(before checkpoints.State, p checkpoints.Put, dot vclo
 		return &checkpoints.StaleError{Lease: p.Key.Lease, Token: p.Token, Known: newest}
 	}
 
-	// The writer may have read a version with a higher token at another member. Its context would
-	// replace that version when the two members merge.
+	// The writer may have read a version with a higher token at another member, and reports that token
+	// in p.Read. Its context would replace that version when the two members merge.
 	if s.rules.On(rules.PutReadToken) && p.Read > p.Token {
 		return &checkpoints.StaleError{Lease: p.Key.Lease, Token: p.Token, Known: p.Read}
 	}

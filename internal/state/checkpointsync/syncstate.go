@@ -9,8 +9,9 @@ import (
 )
 
 // A member that starts empty lacks the writes that were confirmed earlier, so a read must not rely
-// on it. It becomes synced once it has fetched them in exchanges (see exchange.go) with its peers.
-// This file decides when that is, and lets a member with a disk stay synced across a restart.
+// on it. It becomes synced once it has fetched them in exchanges, in which it compares all keys with
+// another member, a peer (see exchange.go). This file decides when that is, and lets a member with a
+// disk stay synced across a restart.
 
 // SyncState is what a member with a disk saves besides its keys. A process that restores both is
 // equivalent to one that was paused: it still counts toward complete reads, and it handles the
@@ -38,7 +39,7 @@ func (r *Replica) Restore(s SyncState) {
 	r.durable = true
 	r.synced = s.Synced
 	r.byID = map[string]peers.Member{}
-	if !r.cfg.rules.On(rules.MembersSaved) {
+	if !r.cfg.rules.On(rules.MembersSaved) { // On is always true outside tests
 		return
 	}
 
@@ -114,9 +115,9 @@ func (r *Replica) Durable() bool {
 }
 
 // Synced reports whether this process has every write that was confirmed before it started or
-// before the last removal that concerns it (see mustResync). That requires an exchange with every
-// member at the other sites, or with every peer in a single-site cluster. A member that restores its
-// disk stays synced.
+// before the last removal that concerns it (see mustResync). A confirmed write is at two sites, so
+// that requires an exchange with every member at the other sites, or with every peer in a single-site
+// cluster. A member that restores its disk stays synced.
 func (r *Replica) Synced() bool { return r.synced }
 
 // Unsynced returns the names of the members that the replica must still sync with.

@@ -16,6 +16,10 @@ import (
 //   - Compaction (compact.go) removes garbage: deleted keys, and what a key's context records about
 //     the writes of processes that have exited. Garbage becomes stable once every peer has it.
 //
+// A key's context is the set of IDs (dots) of the writes that it has seen. A dot names the process
+// (actor) that accepted the write. A generation is the set of the members' current processes, and an
+// actor outside it is retired.
+//
 // Hashes leave out stable garbage. A member that has already removed it therefore agrees with one
 // that is about to, and they do not send it back and forth.
 //
@@ -173,6 +177,7 @@ func (t *keyTracker) updateGarbage(k checkpoints.Key, e *entry) {
 	state := t.store.State(k)
 	e.deleted = isDeleted(state)
 
+	// All of a deleted key is garbage. In a live key, only the dots of retired actors without a version are.
 	garbage := state.Context
 	if !e.deleted {
 		hasVersion := map[vclock.Actor]bool{}

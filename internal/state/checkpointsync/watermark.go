@@ -16,6 +16,10 @@ import (
 //
 // This file decides what a read may conclude from the watermark and the members' responses. put.go
 // decides when a write must raise the watermark.
+//
+// Writes are ranked by the writer's fencing token, and then by N, which a writer increases with each
+// put. The winner is the highest that a read has found. A member counts toward a read only if it is
+// synced, that is, has fetched the writes that were confirmed before it started.
 
 // Watermark identifies a write to a key. The arbiter stores one for each key, and a read is complete
 // only if it finds that write or a later one. The zero value means that the key has none.
@@ -76,7 +80,7 @@ func (r *Replica) outcome(read *pendingRead) readOutcome {
 	watermark := read.watermark
 	quorum := r.hasQuorum(read)
 
-	// Without an arbiter, the members' responses are all there is.
+	// Without an arbiter, the members' responses are all there is. rules.On is always true outside tests.
 	if watermark == nil || !r.cfg.rules.On(rules.ReadWatermark) {
 		if quorum {
 			return readComplete
@@ -110,7 +114,9 @@ func (r *Replica) outcome(read *pendingRead) readOutcome {
 	}
 
 	// A member without a disk is not synced after a restart, and cannot sync while the other site is
-	// down. The watermark can then prove what too few synced members cannot.
+	// down. The watermark can then prove what too few synced members cannot. The view has reached it, so
+	// if it is Exact, the view has every later confirmed write too. If there is neither a watermark nor a
+	// value, no write was confirmed, because the first one raises the watermark.
 	neverWritten := watermark.isAbsent() && view.Winner == nil
 	viewIsCurrent := watermark.Exact || neverWritten
 	if !r.durable && viewIsCurrent && r.connectedResponded(read) {

@@ -9,7 +9,8 @@ import (
 
 // This file numbers the attempts at a key, and counts them against the limits in runs.StartOptions.
 // The counts are in the key's record, so a limit holds for all sites together. In each function, old
-// is that record before the start: the latest attempt, or zero if there is none.
+// is that record before the start: the latest attempt, or zero if there is none. A key names a piece
+// of a job's work, such as a scheduled time. A token is that of the lease under which an attempt ran.
 //
 // Every attempt counts towards MaxAttempts, and one that its own work ended also counts towards
 // MaxFailures. An abandoned attempt, whose work never began, counts towards neither. The attempt
@@ -35,7 +36,7 @@ func (s *Store) nextAttempt(old runs.Run, h runs.Holder, owner leases.Owner, opt
 	}
 
 	// A result names its attempt by token and number. One token must therefore never reuse a number,
-	// or a delayed result could match the new attempt (O6).
+	// or a delayed result could match the new attempt (O6 in docs/design/protocol.md).
 	if old.Token == h.Token {
 		next.Attempt = old.Attempt + 1
 	}
@@ -60,7 +61,8 @@ func previousOutcome(old runs.Run) runs.Outcome {
 }
 
 // isRetry reports whether a start continues the counts of the record old. They begin again after a
-// clear, and for a new trigger, with which an operator asks for the key to run.
+// clear, with which an operator lets the key run again, and for a new trigger, with which an operator
+// asks for it to run now.
 func isRetry(old runs.Run, opts runs.StartOptions) bool {
 	newTrigger := opts.Trigger != "" && opts.Trigger != old.Trigger
 	return previousOutcome(old) != "" && !newTrigger
@@ -89,7 +91,8 @@ func exhausted(old runs.Run, opts runs.StartOptions) bool {
 }
 
 // unseenFailure reports whether old is a failure that the caller has yet to see. Such a caller was
-// waiting for the lease while the attempt failed, so it has not waited for its retry delay.
+// waiting for the lease while the attempt failed, so it has not waited for its retry delay. A caller
+// that has waited passes the failed attempt's token as opts.AfterFailure.
 func unseenFailure(old runs.Run, opts runs.StartOptions) bool {
 	retriesFailure := opts.MaxFailures > 0 && isRetry(old, opts) && old.CountsAsFailure()
 	return retriesFailure && opts.AfterFailure != old.Token

@@ -42,6 +42,7 @@ const noRecord runs.Outcome = ""
 // bucket holds the records of some of a job's keys. A record describes the latest attempt at its
 // key, and is the only evidence of whether that has run.
 //
+// It is stored in a register of the arbiter: a small value that members replace by compare-and-swap.
 // One register for each key would be simpler, but the arbiter can neither list nor delete registers.
 // One register for each job would be too small. So a hash of the key selects one of a fixed number of
 // buckets, and each write removes a few records whose retention has ended.
@@ -50,9 +51,9 @@ const noRecord runs.Outcome = ""
 // If it is full, it refuses a start rather than forget a key.
 type bucket struct {
 	register
-	Lease   string   `json:"lease"` // the job's name, of which the register's key has only a hash
-	Records []record `json:"runs"`  // in the order of their last change
-	Evicted eviction `json:"evicted,omitzero"`
+	Lease   string   `json:"lease"`            // the job's name, of which the register's key has only a hash
+	Records []record `json:"runs"`             // in the order of their last change
+	Evicted eviction `json:"evicted,omitzero"` // the old times that a frequent job has removed early
 }
 
 // record is the stored form of a runs.Run, which describes the fields. Times are in Unix
@@ -149,13 +150,15 @@ func jobID(lease string) []byte {
 // bucketOf returns the index of a key's bucket.
 func bucketOf(key string) int { return int(sha256.Sum256([]byte(key))[0]) }
 
-// get returns a key's run, which is zero if the key has no record and cannot have been evicted.
+// get returns a key's run. Without a record, its outcome is runs.Evicted if the key is an old time
+// whose record may have been removed early (see eviction.go). Otherwise the run is then zero.
 func (b *bucket) get(key string) runs.Run { return cmp.Or(findRun(b.Records, key), b.evictedRun(key)) }
 
 // set replaces a key's record, and reports whether the bucket still fits in its register. A start
 // or a new record also removes expired ones.
 func (b *bucket) set(run runs.Run, now time.Time, retention time.Duration) (fits bool) {
 	// A record must have expired by the previous writer's clock too, in case this one is far ahead.
+	// The newest record's times show what that clock read.
 	cutoff := now.UnixMilli()
 	if len(b.Records) > 0 {
 		newest := b.Records[len(b.Records)-1]

@@ -14,7 +14,8 @@ import (
 // This file lets an operator cancel what a job is doing. Breaking the job's lease would stop the
 // running attempt, but another site would then retry its key. So a cancel first empties the queue of
 // triggers, which are the runs that operators have requested. It then writes runs.Canceled into the
-// key's record, and breaks the lease last (O8).
+// key's record, and breaks the lease last (O8 in docs/design/protocol.md). Breaking a lease refuses
+// its further renewals, which makes the holder stop.
 
 // Cancel implements runs.Backend.
 func (s *Store) Cancel(ctx context.Context, lease string) (runs.Cancellation, error) {
@@ -94,6 +95,8 @@ func (e *summary) keyToCancel(holder leases.State) (string, bool) {
 	if len(latestFirst) == 0 {
 		return "", false
 	}
+
+	// Tokens increase with each grant of the lease, so they order the attempts without a clock.
 	slices.SortStableFunc(latestFirst, func(a, b runs.Run) int { return cmp.Compare(b.Token, a.Token) })
 
 	for i, run := range latestFirst {
@@ -102,7 +105,9 @@ func (e *summary) keyToCancel(holder leases.State) (string, bool) {
 			return run.Key, true
 		}
 
-		// Apart from the latest attempt, only a time after the last completed one is retried.
+		// The attempt is over. It is retried unless it was the last one allowed, the key is completed, or
+		// an operator has dealt with it. Apart from the latest attempt, that holds only for a time after
+		// the last completed one.
 		hasAttemptsLeft := !isResolved(run) && !ended(run).GaveUp()
 		isCurrent := i == 0 || scheduledMillis(run.Key) > e.LastCompleted
 		if hasAttemptsLeft && isCurrent {

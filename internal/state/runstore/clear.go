@@ -12,7 +12,9 @@ import (
 
 // This file lets an operator clear a key, so that it can run again. Deleting the key's record would
 // be simpler, but a delayed start or result of an earlier attempt could then take effect. So the
-// record stays with the outcome runs.Cleared, and its token and number reject those requests (O6).
+// record stays with the outcome runs.Cleared, and its token and number reject those requests (O6 in
+// docs/design/protocol.md). A key names a piece of a job's work, and its record is in a bucket, which
+// members replace by compare-and-swap.
 
 // Clear implements runs.Backend.
 func (s *Store) Clear(ctx context.Context, lease, key string) (runs.Run, error) {
@@ -55,11 +57,13 @@ func (s *Store) tryClear(ctx context.Context, lease, key string) (old, cleared r
 	cleared.FinishedAt = s.now()
 	cleared.ExitCode = 0
 
-	// An evicted record's token is gone, but the bucket keeps a higher one (O10).
+	// A frequent job evicts the records of its old times. Such a record's token is gone, but the bucket
+	// keeps a higher one, which rejects the same delayed requests (O10).
 	if old.Outcome == runs.Evicted {
 		cleared.Token = tokens.Token(b.Evicted.Token)
 	}
 
+	// Rules.On is always true outside tests, which turn a rule off to show that it is needed.
 	if !s.cfg.Rules.On(rules.ClearFence) {
 		cleared.Token = 0
 		cleared.Attempt = 0
@@ -92,6 +96,7 @@ func (s *Store) runToClear(ctx context.Context, lease, key string, stored runs.R
 			return runs.Run{}, err
 		}
 
+		// The record alone cannot tell a running attempt from one whose holder has crashed.
 		if state.HeldWith(stored.Token) {
 			return stored, errs.Errorf(leases.ErrHeld, "%v: key %q is still running on %v; stop it first",
 				leases.ErrHeld, key, stored.Owner)

@@ -17,7 +17,7 @@ import (
 //
 // Keys that are scheduled times have an order, so a bucket can evict the earliest ones and remember
 // only the latest time that it has evicted. An earlier time without a record may then have run, and
-// does not start unless an operator clears it (O10).
+// does not start unless an operator clears it (O10 in docs/design/protocol.md).
 
 // keptTimes is the number of scheduled times in each bucket of a frequent job. With typical owners,
 // they fit in three DynamoDB write units.
@@ -54,7 +54,7 @@ func (b *bucket) evictTimes(at time.Time, token tokens.Token, enabled rules.Set)
 	for _, r := range b.Records {
 		due := scheduledMillis(r.Key) // 0 if the key is not a time
 		earlier := due != 0 && due < toMillis(at)
-		leaseEnded := r.Token < uint64(token)
+		leaseEnded := r.Token < uint64(token) // the lease has been granted again since
 		if earlier && leaseEnded && r.Outcome != runs.Cleared {
 			candidates = append(candidates, r.Key)
 		}
@@ -73,6 +73,7 @@ func (b *bucket) evictTimes(at time.Time, token tokens.Token, enabled rules.Set)
 		return found
 	})
 
+	// On is always true outside tests, which turn a rule off to show that it is needed.
 	if enabled.On(rules.EvictionBlocks) {
 		b.Evicted.Latest = max(b.Evicted.Latest, scheduledMillis(evicted[excess-1]))
 	}

@@ -14,7 +14,7 @@ import (
 
 // This file helps to tell people about a job's failures. It stores the reason and the output of the
 // latest one, and it chooses the scheduler that sends a notification. Nothing here decides whether
-// a key runs.
+// a key runs. Both are kept in registers of the arbiter, which members replace by compare-and-swap.
 
 // lastFailure is the content of the register that explains a job's latest failure. It can be large,
 // and only GetJob needs it, so it is not part of the job's register, which every start reads.
@@ -137,6 +137,7 @@ func (s *Store) ClaimFailure(ctx context.Context, req runs.Claim) (bool, error) 
 	}
 
 	// Note the time in the list of jobs, so that the job needs attention even if later runs succeed.
+	// Rules.On is always true outside tests.
 	at := runs.ScheduledTime(req.Key)
 	if !at.IsZero() && s.cfg.Rules.On(rules.IncompleteStays) {
 		_ = s.updateList(ctx, listChange{lease: req.Name, incomplete: at, ifListed: true})

@@ -13,6 +13,9 @@ import (
 // This file writes the result of an attempt into its key's record. Unlike a start, a result does not
 // need the job's lease: work that is done should be recorded even if the lease has just ended. It is
 // enough that the record still has this attempt's token and number.
+//
+// The caller presents the proof that came with its grant, which shows that it did not make the token
+// up. Labels such as (O3) name the rules in section 10 of docs/design/protocol.md.
 
 // Finish implements runs.Backend.
 func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, result runs.Result) (runs.Run, error) {
@@ -37,7 +40,7 @@ func (s *Store) Finish(ctx context.Context, h runs.Holder, attempt uint32, resul
 	// The result is recorded. The explanation of a failure and the list of jobs are only for display,
 	// so they get half of the remaining time, and their errors are ignored.
 	var explain sync.WaitGroup
-	if !run.Outcome.Final() {
+	if !run.Outcome.Final() { // neither completed nor canceled
 		explain.Go(func() {
 			ctx, cancel := firstHalf(ctx)
 			defer cancel()
@@ -97,7 +100,8 @@ func (s *Store) tryFinish(ctx context.Context, h runs.Holder, attempt uint32, re
 			"%s, which this attempt has already recorded", string(run.Outcome))
 	}
 
-	// Write the pause first, or a crash between the two writes could let the next key start (O5).
+	// A result may ask to pause the job until an operator resumes it. Write the pause first, or a crash
+	// between the two writes could let the next key start (O5).
 	if result.Pause != "" {
 		_, err := s.changeAndList(ctx, h.Name, func(j *job) { j.pauseForFault(result.Pause, s.now()) })
 		if err != nil {
@@ -119,7 +123,7 @@ func (s *Store) checkLatestAttempt(run runs.Run, h runs.Holder, attempt uint32) 
 	}
 
 	isLatest := run.Token == h.Token && run.Attempt == attempt
-	if !isLatest && s.cfg.Rules.On(rules.FinishFence) {
+	if !isLatest && s.cfg.Rules.On(rules.FinishFence) { // On is always true outside tests
 		return fmt.Errorf("%w: key %q is at attempt %d, with token %v", notHeld, h.Key, run.Attempt, run.Token)
 	}
 	return nil

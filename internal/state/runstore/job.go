@@ -22,6 +22,7 @@ const recentChange = time.Minute
 
 // job is the content of a job's register. That has what applies to all of the job's keys: its
 // schedule, pauses, sites and triggers. The records of the keys are in other registers, the buckets.
+// A register is a small value in the arbiter, and a key names a piece of work, such as a scheduled time.
 //
 // The register exists from the job's first start or schedule. Any member may change it, by
 // compare-and-swap. The member then copies jobState into the list of jobs, which is a cache for
@@ -133,8 +134,9 @@ func errUnknownJob(lease string) error {
 	return errs.Errorf(leases.ErrInvalid, "there is no job %q; coordd job list shows the names", lease)
 }
 
-// loadKnown returns a job's conditions and its entry in the list, or an error if there is no such
-// job. While all jobs are paused, any name counts as a job, because its registers may be lost.
+// loadKnown returns a job's conditions (its register and any pause) and its entry in the list, or an
+// error if there is no such job. While a recovery of the arbiter pauses all jobs, any name counts as
+// a job, because its registers may be lost.
 func (s *Store) loadKnown(ctx context.Context, lease string) (conditions, *summary, error) {
 	if err := leases.ValidateName(lease); err != nil {
 		return conditions{}, nil, err
@@ -185,7 +187,8 @@ func (s *Store) SetSchedule(ctx context.Context, req runs.ScheduleRequest) (runs
 	}
 
 	j, err = s.changeLoadedJob(ctx, req.Lease, j, func(j *job) {
-		// A job that has run before may have done the work of a passed time under another key.
+		// maxAge is how late a caller may be, and still run a time of a schedule that is new to the job.
+		// It is short for a job that has run before, which may have done that work under another key.
 		maxAge := maxFirstAge
 		if j.exists() {
 			maxAge = runs.MaxLate
@@ -198,7 +201,8 @@ func (s *Store) SetSchedule(ctx context.Context, req runs.ScheduleRequest) (runs
 		return runs.Job{}, err
 	}
 
-	// Only a continuous scheduler runs triggers. It calls between its runs to get the next one.
+	// Only a scheduler that keeps running, such as coordd cron, runs triggers. It calls between its runs
+	// to get the next one.
 	if req.Continuous {
 		j, err = s.advanceTriggers(ctx, req.Lease, j)
 		if err != nil {

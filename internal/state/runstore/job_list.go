@@ -102,7 +102,8 @@ func (shard *jobShard) summary(lease string, j job) *summary {
 		return entry
 	}
 
-	// Unless the job is new, it may have runs that an empty entry lacks.
+	// Unless the job is new, it may have runs that an empty entry lacks. Trimmed says that runs up to now
+	// may be missing, so that listings do not show their times as missed.
 	now := toMillis(shard.readAt)
 	if now > j.NewUntil {
 		return &summary{Trimmed: now}
@@ -158,7 +159,8 @@ func (shard *jobShard) evict(names []string, keep int) {
 }
 
 // checkRoom fails if a job is not yet listed with a schedule, and the shard or the caller's quota has
-// no room for that. A quota gives one rule of the access policy a part of each shard. It may be nil.
+// no room for that. A quota gives one rule of the access policy a part of each shard. It may be nil,
+// and limits the caller only if it is Partial.
 func (shard *jobShard) checkRoom(lease string, quota *quotas.Quota) error {
 	if shard.isScheduled(lease) {
 		return nil
@@ -242,7 +244,8 @@ func (shard *jobShard) apply(change listChange) error {
 
 	// A caller at its quota makes room for a new job among its own, and not at the cost of others.
 	if !listed && change.quota.Partial() {
-		limit := change.quota.Use(quotas.Jobs, 0, maxShardJobs).Limit
+		const anyUse = 0 // the limit does not depend on it
+		limit := change.quota.Use(quotas.Jobs, anyUse, maxShardJobs).Limit
 		shard.evict(matching(change.quota.Match, shard.names()), limit-1)
 	}
 
@@ -343,6 +346,8 @@ func (s *Store) writeShard(index int, changes []listChange) (refused []error, _ 
 	refused = make([]error, len(changes))
 
 	for try := 0; ; try++ {
+		// The first try skips the read if the previous batch has left the shard's state. That is safe,
+		// because the write fails if another member has changed the shard since.
 		request := arbiterqueue.WithRequest(ctx)
 		assumed := try == 0 && queue.last.Version > 0
 
@@ -353,7 +358,7 @@ func (s *Store) writeShard(index int, changes []listChange) (refused []error, _ 
 			}
 			err = shard.write(request, shard.encode())
 		}
-		queue.last = shard.afterWrite
+		queue.last = shard.afterWrite // zero, with version 0, if nothing was written or found
 
 		// The state from the previous batch may be outdated, and only a write confirms it. If that
 		// failed, or the changes seemed to need none, try again at once with the real state.

@@ -28,8 +28,9 @@ import (
 // times from the schedule.
 
 const (
-	// maxVerified limits the records that a listing reads to verify one job's runs. With the root, the
-	// resumption, the job and its shard, the recent runs then take at most ten reads.
+	// maxVerified limits the records that a listing reads to verify one job's runs. The recent runs then
+	// take at most ten reads, including two for the pause of all jobs, one for the job and one for its
+	// shard of the list.
 	maxVerified = 6
 
 	// verifyTimeout limits the reads that a listing can do without. Its unverified runs are still
@@ -126,7 +127,8 @@ func (s *Store) loadPage(ctx context.Context, req runs.ListRequest, j job) (runs
 		return runs.Page{}, nil
 	}
 
-	// An older time may have run, although the summary lacks it or its record has expired.
+	// A time up to oldest is not shown as missed. It may have run, although the summary has trimmed it or
+	// its record has expired. With the zero job, a missing summary counts as trimmed up to now.
 	entry := shard.summary(req.Lease, job{})
 	oldest := toTime(max(entry.Trimmed, toMillis(now.Add(-s.cfg.Retention))))
 
@@ -174,7 +176,9 @@ func (s *Store) pageFromBuckets(ctx context.Context, req runs.ListRequest, j job
 	// shows that there is another page.
 	all := runsOf(slices.Concat(records[:]...))
 	all = j.addMissed(all, now, oldest, newest, req.Limit+2)
-	return pageOf(all, req, false), nil
+
+	const partial = false // every record was read
+	return pageOf(all, req, partial), nil
 }
 
 // pageOf selects a page. If partial is set, all fills the page but lacks earlier runs.
@@ -245,7 +249,8 @@ func (s *Store) verifyRuns(ctx context.Context, lease string, all []runs.Run) {
 			*run = cmp.Or(b.get(run.Key), listed)
 		}
 
-		// This says nothing about a record with another token, which may be that of a new holder.
+		// If the holder is known, the listed run is here because it does not hold the lease. That says
+		// nothing about a record with another token, which may be that of a new holder.
 		leaseEnded := holderKnown || listed.Outcome == runs.Interrupted
 		if leaseEnded && run.Token == listed.Token {
 			*run = ended(*run)
@@ -346,7 +351,8 @@ func (s *Store) loadJobs(ctx context.Context, prefix string) (map[string]*summar
 		return nil, runs.Pause{}, err
 	}
 
-	// This read also fails if the arbiter was wiped, which would otherwise look like an empty list.
+	// Find out whether a recovery of the arbiter pauses all jobs. This read also fails if the arbiter was
+	// wiped, which would otherwise look like an empty list.
 	var resumed resumption
 	var read errgroup.Group
 	read.Go(func() (err error) {

@@ -85,7 +85,8 @@ func (c *Collector) refresh() {
 	ctx, cancel := context.WithTimeout(context.Background(), refreshTimeout)
 	defer cancel()
 
-	// After an error, nothing is read until the jobs are due. The clock may have been set back.
+	// After an error, nothing is read until the jobs are due. Abs keeps a clock that was set back from
+	// delaying the reads.
 	now := c.store.cfg.Now()
 	jobsDue := now.Sub(c.jobsAt).Abs() >= jobsInterval
 	schedulersDue := c.current && now.Sub(c.schedulersAt).Abs() >= schedulersInterval
@@ -105,7 +106,8 @@ func (c *Collector) refresh() {
 	}
 
 	if jobsDue {
-		jobs, _, err := c.store.loadJobs(ctx, "")
+		const allJobs = "" // the prefix of every name
+		jobs, _, err := c.store.loadJobs(ctx, allJobs)
 		if err != nil {
 			return
 		}

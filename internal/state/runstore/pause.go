@@ -23,6 +23,10 @@ import (
 //   - An operator pauses one job manually. The scheduled times in that pause are skipped (O7).
 //
 // Resume ends each of them. Only a manual pause can also end by itself.
+//
+// A key names a piece of a job's work, such as a scheduled time. The arbiter is the external store
+// that holds the keys' records, in values called registers. Labels such as (O5) name the rules in
+// section 10 of docs/design/protocol.md.
 
 const (
 	resumptionKey = "runs/resumed"
@@ -81,7 +85,8 @@ func (s *Store) loadResumption(ctx context.Context) (resumption, error) {
 
 // pause returns the pause of all jobs, or zero.
 func (r resumption) pause() runs.Pause {
-	if r.Epoch == r.recovery.Epoch {
+	acknowledged := r.Epoch == r.recovery.Epoch // both are 0 if there was no recovery
+	if acknowledged {
 		return runs.Pause{}
 	}
 	return runs.Pause{Reason: "a recovery of the arbiter may have lost run records", Since: toTime(r.recovery.AtMs)}
@@ -207,7 +212,9 @@ func (j *jobState) addManualPause(added manualPause, now time.Time) {
 	// would push out one that did skip a time.
 	if len(j.Pauses) >= maxManualPauses {
 		j.Pauses = slices.DeleteFunc(j.Pauses, func(p manualPause) bool {
-			return len(j.between(toTime(p.From), toTime(p.Until), 1)) == 0
+			const limit = 1
+			skippedTimes := j.between(toTime(p.From), toTime(p.Until), limit)
+			return len(skippedTimes) == 0
 		})
 	}
 
@@ -249,7 +256,7 @@ func (c conditions) isPaused() bool { return inEffect(c.pause) }
 // records. A scheduler that catches up would repeat it, so it starts only after an operator has
 // cleared it (O5). stored is the key's record, or zero.
 func (c conditions) needsClear(key string, stored runs.Run) bool {
-	at := scheduledMillis(key)
+	at := scheduledMillis(key) // 0 if the key is not a time
 	dueBeforeLoss := at != 0 && at <= c.lostAt
 
 	// A clear since the loss allows the key. So does a start, which needed such a clear itself.

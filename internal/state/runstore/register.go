@@ -87,8 +87,8 @@ func (r *register) fetch(ctx context.Context) error {
 
 func (r *register) exists() bool { return r.stored.Version > 0 || r.damaged }
 
-// write replaces the register with one conditional write (O4), unless it already holds data. After
-// arbiter.ErrConflict, the caller must read it again.
+// write replaces the register with one conditional write (O4 in docs/design/protocol.md), unless its
+// content already equals data. After arbiter.ErrConflict, the caller must read it again.
 func (r *register) write(ctx context.Context, data []byte) error {
 	if bytes.Equal(data, r.stored.Data) {
 		return nil

@@ -28,7 +28,8 @@ const (
 // schedules are kept to tell which past times were missed. docs/reference/schedules.md has the rules.
 //
 // The job is due at DueAtChange, and at each time of the current schedule after Since. All times are
-// in Unix milliseconds, and 0 means none.
+// in Unix milliseconds, and 0 means none. After the edit above, DueAtChange is that day's 02:00, and
+// Since is its 04:00, which is also in Dropped. The next new key is 04:00 on the following day.
 type schedules struct {
 	// Versions has the current schedule first. It is empty if the job has no schedule.
 	Versions []scheduleVersion `json:"schedules,omitempty"`
@@ -68,8 +69,9 @@ func (h schedules) expr() string {
 
 func (h schedules) hasSchedule() bool { return h.expr() != "" }
 
-// set makes the requested schedule the current one. A caller that runs a single time, as from a
-// crontab, may be late for that time by up to maxAge.
+// set makes the requested schedule the current one. There are two kinds of caller. A continuous one,
+// such as coordd cron, waits for the next time. The other kind runs a single time, as from a crontab,
+// and may be late for that time by up to maxAge. enabled.On is always true outside tests.
 func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Duration, enabled rules.Set) {
 	schedule := req.Schedule
 	if h.expr() == schedule.String() {
@@ -84,7 +86,8 @@ func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Dur
 	}
 
 	// The new schedule applies from when its caller was started. If that came to run the time that was
-	// then due, and is not too late, the schedule begins just before that time.
+	// then due, and is not too late, the schedule begins just before that time. This backdating repeats
+	// no work, because Since is raised below to cover what the old schedule has done.
 	from := now.Add(-req.Waited)
 	due := schedule.Due(from)
 	runsDueTime := false
@@ -111,7 +114,8 @@ func (h *schedules) set(req runs.ScheduleRequest, now time.Time, maxAge time.Dur
 	h.ChangedFrom = h.expr()
 
 	// Note the time that the change leaves out, so that listings can explain it. One that has passed
-	// is worth noting only if the caller came to run it, or if the job has had a time before it.
+	// is worth noting only if the caller came to run it, or if the job has had a time before it. For
+	// example, a move from 15:00 to 07:00 that is made at 12:00 leaves out that day's 07:00.
 	passed := schedule.Latest(from)
 	leavesOutPassed := !runsDueTime && passed.After(last)
 	worthNoting := !req.Continuous || !last.IsZero()
@@ -136,9 +140,15 @@ func (h schedules) expected(schedule *runs.Schedule, at time.Time) bool {
 			return false
 		}
 
-		// A version that set has backdated to include this very time does not count.
+		// A version that set has backdated by a millisecond, to include this very time, does not count.
 		beganEarlier := v.From < toMillis(at)-1
-		return beganEarlier && !schedule.Next(toTime(v.Until)).Before(at)
+		if !beganEarlier {
+			return false
+		}
+
+		// The version must have lasted at least until the schedule's time before at.
+		firstAfterEnd := schedule.Next(toTime(v.Until))
+		return !firstAfterEnd.Before(at)
 	})
 }
 
@@ -242,7 +252,8 @@ func (h schedules) between(from, to time.Time, limit int) []time.Time {
 	return head(slices.CompactFunc(all, time.Time.Equal), limit)
 }
 
-// latestLate returns the last time that was due and should have started by now, or zero.
+// latestLate returns the last time that was due and should have started by now, or zero. A time
+// should have started once it is runs.MaxLate old, or a later one is due.
 func (h schedules) latestLate(current *runs.Schedule, now time.Time) time.Time {
 	if late := current.LatestLate(now); toMillis(late) > h.Since {
 		return late
@@ -283,7 +294,8 @@ func (j *jobState) addMissed(all []runs.Run, now, oldest, newest time.Time, limi
 		until := min(toMillis(newest), cmp.Or(v.Until, toMillis(now)))
 		maxLen := len(all) + limit
 
-		// Walk back through the version's times, and leave out those that may yet start in time.
+		// Walk back through the version's times, and leave out those that may yet start in time. A time
+		// will not if it is dropped or skipped, is already late, or a change has replaced it.
 		at := schedule.Latest(toTime(until))
 		for toMillis(at) > v.From && at.After(oldest) && len(all) < maxLen {
 			run := j.runWithoutRecord(at)
@@ -308,9 +320,9 @@ func (j *jobState) runWithoutRecord(at time.Time) runs.Run {
 	return cmp.Or(j.skipped(missed.Key), missed)
 }
 
-// disagreement returns a warning while a caller may still have the previous schedule, which it would
-// restore at its next time. Schedulers that send heartbeats need no such guess, because those show
-// whether they differ.
+// disagreement returns a warning while a caller that runs single times, as from a crontab, may still
+// have the previous schedule, which it would restore at its next time. Schedulers that send
+// heartbeats need no such guess, because those show whether they differ.
 func (j *jobState) disagreement(lease string, now time.Time) []string {
 	previous := parse(j.ChangedFrom)
 	if previous == nil || !j.hasCallers() {

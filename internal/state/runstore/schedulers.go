@@ -36,11 +36,12 @@ const (
 	// heartbeatOverhead is roughly the size in bytes of a stored heartbeat without jobs.
 	heartbeatOverhead = 128
 
-	// shortIDSize is the number of bytes of jobID that a heartbeat stores.
+	// shortIDSize is the number of bytes of jobID, the hash of a job's name, that a heartbeat stores.
 	shortIDSize = 6
 
 	// reportSize is the number of bytes of a stored runs.Report: one for the phase, and then the low
-	// three of the definition, in big-endian order.
+	// three of the definition, in big-endian order. The phase says whether the scheduler is active,
+	// blocked or stopping. The definition is a digest of the job's settings.
 	reportSize = 4
 
 	// maxUnscheduled is the number of names in a runs.Unscheduled.
@@ -167,7 +168,9 @@ func (l *schedulerList) add(batch map[string]heartbeat) {
 			growth += len(id) + len(`"":,`) // its key in the JSON object
 		}
 
-		if growth <= room && h.At >= old.At {
+		// Another member may have stored a later heartbeat of the same scheduler.
+		isLatest := h.At >= old.At
+		if growth <= room && isLatest {
 			l.ByID[id] = h
 			room -= growth
 		}
@@ -255,6 +258,7 @@ func (q *heartbeatQueue) add(id string, h heartbeat) (startWriter bool) {
 	}
 	q.pending[id] = h
 
+	// For a scheduler that is not listed, old is zero, so its heartbeat is due at once.
 	storedAge := toTime(h.At).Sub(toTime(old.At)).Abs()
 	if !h.sameReports(old) || storedAge >= heartbeatAge {
 		q.due = true
@@ -304,7 +308,8 @@ func (s *Store) Heartbeat(ctx context.Context, req runs.Heartbeat) (map[string]u
 		return nil, err
 	}
 
-	// When a job's count changes, its scheduler reads the job's queue of triggers.
+	// A trigger, which is an operator's request for a run, increments its job's count. When the count
+	// changes, the scheduler reads the job's queue of triggers.
 	countsByJob := map[string]uint32{}
 	for _, lease := range req.Leases {
 		if count := counts[bucketOf(lease)]; count != 0 {

@@ -52,7 +52,8 @@ func (j *jobState) addSite(req runs.ScheduleRequest, now time.Time) {
 		return
 	}
 
-	// A change between a caller and a scheduler also exceeds the precision, because one time is zero.
+	// Keep the stored entry if it is nearly the same, which saves a write. A change between a caller and
+	// a scheduler always exceeds the precision, because one of the two times is zero.
 	sinceStored := toTime(added.CalledAt).Sub(toTime(j.Sites[i].CalledAt)).Abs()
 	if sinceStored >= callPrecision {
 		j.Sites[i] = added
@@ -62,8 +63,8 @@ func (j *jobState) addSite(req runs.ScheduleRequest, now time.Time) {
 // removeSite stops expecting a scheduler at a site, and reports whether one was expected.
 //
 // A job is also expected at each site where the cluster has members. Removing one of those declares
-// that the job has one site, if at most one is left. Removing another name, such as a misspelled one,
-// says nothing about the members' sites.
+// that the job has one site, if at most one is left. That sets OneSite, and so ends the report of
+// missing sites. Removing another name, such as a misspelled one, says nothing about the members' sites.
 func (j *jobState) removeSite(name string, memberSites []string) bool {
 	before := len(j.Sites)
 	j.Sites = slices.DeleteFunc(j.Sites, func(s site) bool { return s.Name == name })
@@ -100,7 +101,7 @@ func (j *jobState) sites(schedulers []scheduler, now time.Time) []runs.Site {
 	staying := map[string]bool{} // the sites with a scheduler that was not asked to stop
 	for _, process := range schedulers {
 		name := process.owner.Site
-		ending := process.Phase.Ending()
+		ending := process.Phase.Ending() // it was asked to stop
 
 		view, remembered := byName[name]
 		if !remembered && ending { // an operator has removed the site
@@ -128,7 +129,8 @@ func (j *jobState) rememberedSites(now time.Time) map[string]runs.Site {
 
 	byName := map[string]runs.Site{}
 	for _, s := range j.Sites {
-		// A caller is live if it came for the latest time that should have started.
+		// A caller is live if it came for the latest time that should have started. Its clock may be
+		// ahead, so it may have come up to runs.MaxSkew early.
 		lastCall := toTime(s.CalledAt)
 		live := schedule != nil && s.hasCaller() && j.latestLate(schedule, now).Sub(lastCall) <= runs.MaxSkew
 

@@ -17,6 +17,10 @@ import (
 // holders from working at once. To keep a later holder from repeating the work, each one must first
 // write a new attempt into the key's record, which is in a register called a bucket. The record, a
 // pause, an operator's controls or the caller's limits may each rule that out.
+//
+// A key names a piece of work, such as a scheduled time. A trigger is an operator's request to run a
+// key now, and waits in the job's queue. Labels such as (O2) name the rules in section 10 of
+// docs/design/protocol.md. Rules.On is always true, except in tests that show why a rule is needed.
 
 // shortInterval is the time between runs up to which a start cannot afford to wait for the list of
 // jobs. That write takes four round trips if another member wrote the list last.
@@ -62,7 +66,8 @@ func (s *Store) Start(ctx context.Context, h runs.Holder, opts runs.StartOptions
 		}
 	}
 
-	if run.Attempt > 0 {
+	hasAttempt := run.Attempt > 0 // a key that was ruled out may have none
+	if hasAttempt {
 		s.listStart(ctx, listChange{lease: h.Name, job: j, run: run})
 	}
 	return run, started, nil
@@ -119,7 +124,8 @@ func (s *Store) tryStart(
 ) (runs.Run, job, error) {
 	old := b.get(h.Key)
 
-	// A completed key never starts again (O2), and an evicted one may be completed (O10).
+	// A completed key never starts again (O2). An evicted one, whose record a frequent job has removed
+	// early, may be completed (O10).
 	if old.Outcome == runs.Completed && s.cfg.Rules.On(rules.SkipCompleted) {
 		return old, job{}, nil
 	}
@@ -201,6 +207,8 @@ func (s *Store) checkConditions(cond conditions, h runs.Holder, old runs.Run) er
 	if cond.isPaused() && s.cfg.Rules.On(rules.PauseBlocks) {
 		return cond.pause.Err()
 	}
+
+	// A time from before a loss of records may be completed, so an operator must allow it first.
 	if cond.needsClear(h.Key, old) {
 		return errNeedsClear(h.Name, h.Key)
 	}
@@ -235,7 +243,8 @@ func (s *Store) applyLimits(old, next runs.Run, opts runs.StartOptions) (runs.Ru
 
 // saveStart writes the record of a start into its bucket. It may return arbiter.ErrConflict.
 func (s *Store) saveStart(ctx context.Context, j *job, b bucket, run runs.Run) error {
-	// Create the job's register first. If the job later gets a schedule, that shows that it has run.
+	// Create the job's register first. If the job later gets a schedule, SetSchedule learns from the
+	// register's existence that the job has run before.
 	if !j.exists() {
 		if err := s.saveJob(ctx, j); err != nil {
 			return err

@@ -47,7 +47,8 @@ var progress = map[runs.Outcome]int{
 	runs.Cleared:     5,
 }
 
-// supersedes reports whether r is a later state of its key than old.
+// supersedes reports whether r is a later state of its key than old. Tokens increase with each grant
+// of the job's lease, and one token numbers its attempts in order.
 func (r record) supersedes(old record) bool {
 	order := cmp.Or(
 		cmp.Compare(r.Token, old.Token),
@@ -130,7 +131,9 @@ func (e *summary) trim(keep int) {
 		return
 	}
 
-	// A run may start a little before its scheduled time, which must not appear as missed afterwards.
+	// A run may start a little before its scheduled time, which must not appear as missed afterwards. If
+	// the run for 02:00:00 started at 01:59:58, Trimmed must reach 02:00:00. MaxSkew limits that, so that
+	// a key far in the future cannot hide the missed times until then.
 	for _, r := range e.Recent[keep:] {
 		dueAt := min(toMillis(due(r.run())), r.Started+runs.MaxSkew.Milliseconds())
 		e.Trimmed = max(e.Trimmed, r.Started, dueAt)
@@ -226,7 +229,7 @@ func (e *summary) view(lease string, now time.Time) runs.Job {
 
 	// The missed times may have made the list too long. Drop the oldest runs, but keep the latest
 	// attempts: they explain the missed times, and Job.Failing needs them.
-	byTime, byToken := view.LastEnded()
+	byTime, byToken := view.LastEnded() // the latest ended attempt, by each of the two orders
 	needed := []string{byTime.Key, byToken.Key}
 	if len(e.Recent) > 0 {
 		needed = append(needed, e.Recent[0].Key)

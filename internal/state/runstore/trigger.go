@@ -18,7 +18,8 @@ import (
 // This file handles triggers. A trigger is an operator's request to run a key now: either an extra
 // run, or a past scheduled time. Members do not run jobs, so they queue the trigger in the job's
 // register, where the job's schedulers find it. It stays first in that queue until its attempts have
-// ended, so that another site can take it over (O9).
+// ended, so that another site can take it over (O9 in docs/design/protocol.md). A register is a small
+// value in the arbiter, which members replace by compare-and-swap.
 
 const (
 	triggerCountsKey = "jobs/triggers"
@@ -54,7 +55,8 @@ func (s *Store) recentTriggerCounts(ctx context.Context) (*[buckets]uint32, erro
 		return &cached.Counts, nil
 	}
 
-	read := s.triggerCounts.reads.DoChan("", func() (any, error) { return s.refreshTriggerCounts() })
+	const onlyKey = "" // all callers share one read
+	read := s.triggerCounts.reads.DoChan(onlyKey, func() (any, error) { return s.refreshTriggerCounts() })
 
 	select {
 	case result := <-read:
@@ -215,9 +217,9 @@ func liveSites(schedulers []scheduler) []string {
 	return sites
 }
 
-// checkStartable fails if one of the triggers' times starts only after a clear, because its record
-// may have been evicted or lost. It names the latest, so that the operator knows where a range can
-// begin.
+// checkStartable fails if one of the triggers' times starts only after an operator clears it. Such a
+// time may be completed although it has no record, because that was evicted to save space, or lost.
+// The error names the latest, so that the operator knows where a range can begin.
 func (s *Store) checkStartable(ctx context.Context, lease string, cond conditions, triggers []runs.Trigger) error {
 	var needed [buckets]bool
 	for _, t := range triggers {
