@@ -54,7 +54,11 @@ type Client struct {
 	timeouts  *leaseTimers // response timeouts of pending acquires and releases
 	conn      io.Closer    // set by Dial; nil if the caller owns the backend
 	hint      string       // set by Dial; advice to append if no node responds
-	direct    sync.Map     // those entries of the domains map that have had a directSession; needs no lock
+
+	// direct maps a domain to its *sessionKeeper, as domains does, but needs no lock. It has only
+	// the domains that a member in this process serves or has served (direct.go). setDirect adds an
+	// entry, and closeDirect removes it.
+	direct sync.Map
 
 	ctx         context.Context // canceled when no more requests may be sent
 	stop        context.CancelCauseFunc
@@ -88,6 +92,9 @@ func Dial(addrs []string, opts ...Option) (*Client, error) {
 	defaultLogger := slog.New(warnings{slog.Default().Handler()})
 	o := newOptions(append([]Option{WithLogger(defaultLogger)}, opts...))
 
+	// A program that coordd run has started uses the cluster that granted the job's lease, if it
+	// dials the same addresses (jobcluster). NewClient says that this client holds no lease yet, so
+	// a busy member may delay or refuse it.
 	conn, err := transport.Dial(transport.DialConfig{
 		Addrs:     addrs,
 		Cluster:   cmp.Or(o.cluster, jobcluster.Lookup(addrs)),
@@ -244,6 +251,9 @@ func (c *Client) sessionsFor(domain string) *sessionKeeper {
 	// idle, because a delegate ends its sessions when it releases an idle domain.
 	maps.DeleteFunc(c.domains, func(_ string, k *sessionKeeper) bool {
 		unused := k.leases == 0 && k.idle()
+
+		// k.leases omits the untracked leases of the direct path. closeDirect returns false if
+		// there are any. Otherwise it disables that path in the same step, so that none can follow.
 		return unused && k.closeDirect(closeIfEmpty)
 	})
 
@@ -260,7 +270,7 @@ func (c *Client) settle(l *Lease, outcome error) {
 	if l.settled {
 		return
 	}
-	if c.active[l.req.Attempt] == l {
+	if c.active[l.req.Attempt] == l { // only a precaution, since attempt IDs are never reused
 		delete(c.active, l.req.Attempt)
 	}
 	if c.granted[l.ref] == l {
@@ -298,10 +308,10 @@ func (c *Client) handleEvent(e leases.Event) {
 		if !errors.Is(e.Err, leases.ErrNotHeld) {
 			return // only a definite rejection ends a lease
 		}
-		c.notify(e.Ref, e.Err, (*holder.Holder).Gone)
+		c.notify(e.Ref, e.Err, (*holder.Holder).Gone) // the name is free, so no release is needed
 	case leases.Breaking: // an operator has revoked the lease, but the name stays reserved
 		broken := &leases.NotHeldError{Name: e.Ref.Name, Token: e.Ref.Token, Reason: leases.ReasonBroken}
-		c.notify(e.Ref, broken, (*holder.Holder).Rejected)
+		c.notify(e.Ref, broken, (*holder.Holder).Rejected) // unlike Gone, this still needs a release
 	}
 }
 

@@ -55,14 +55,17 @@ func (c *Client) Close(ctx context.Context) error {
 	}
 
 	// End the application's calls. Leases that a member in this process has granted (direct.go) are
-	// missing from the active leases until they are tracked, so do that now.
+	// missing from the active leases until they are tracked. So stop such grants, and then track
+	// those that exist. That bypasses register, which would reject them now.
 	c.cancelCalls(errClosed)
 	for _, k := range domains {
 		k.closeDirect(closeAlways)
 		k.direct.trackAll()
 	}
 
-	// Tell all work to stop, and release the leases that nobody else will.
+	// Tell all work to stop, and release the leases that nobody else will. releaseOnClose is false
+	// for a lease with WithManualRelease, and for one that Run, Elect or Cron releases after its
+	// work (forWork).
 	all := c.activeLeases() // register rejects new leases from now on
 	for _, l := range all {
 		l.notifyClosing()
@@ -174,6 +177,9 @@ func (c *Client) shutdown() {
 	c.stopped = true
 	c.mu.Unlock()
 
+	// The order matters. With stopped set, no goroutine starts during Wait, and canceling ctx ends
+	// those that run. Until then they may still use the timers and sessions, which in turn need the
+	// connection.
 	c.stop(errClosed)
 	c.running.Wait()
 	c.deadlines.stop()

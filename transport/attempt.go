@@ -30,6 +30,17 @@ var errFrozen = fmt.Errorf("timed out after %v", probeAfter+tryTimeout)
 // An attempt has three steps. connect waits for the link, which is the gRPC connection to the
 // address. call makes the call. finish records the outcome, and decides whether to keep the link.
 // A context named try ends with the attempt's own timeout, and ctx with the whole search.
+//
+// The search has a queue of addresses to try first. Its spare addresses come after those: the ones
+// that only the members have named, and the frozen ones, whose node failed a health check in call.
+//
+// These timeouts apply, and all end with ctx at the latest:
+//   - search.timeoutFor covers connect and call together. By default it is tryTimeout (1s), or 3s
+//     for the last address.
+//   - directTimeout (500ms) ends connect early at a silent address that is not configured.
+//   - arbiterTimeout (12s) replaces the first for a slow call, once it is connected.
+//   - queuedTimeout replaces the first while a busy member has queued a new client's handshake.
+//   - Each health check gets a tryTimeout of its own.
 type attempt struct {
 	conn   *Conn
 	search *search
@@ -105,10 +116,10 @@ func (a attempt) awaitAdmission(ctx context.Context) *searchResult {
 	l.cc.WaitForStateChange(ctx, connectivity.Connecting)
 	admitted := l.ready()
 	refused := l.refused()
-	a.conn.releaseLink(l, refused)
+	a.conn.releaseLink(l, refused) // discard the link only if it was refused
 
 	switch {
-	case admitted: // try this address again, with a fresh timeout
+	case admitted: // put this address back at the front of the queue, to get a fresh timeout
 		a.search.postpone(l.addr, l.addr)
 		return nil
 	case refused:
@@ -157,10 +168,14 @@ func (l *link) probe(ctx context.Context, abandon context.CancelCauseFunc) {
 	for ctx.Err() == nil {
 		check, cancel := context.WithTimeout(ctx, tryTimeout)
 		_, err := healthv1.NewHealthClient(l.cc).Check(check, &healthv1.HealthCheckRequest{})
-		<-check.Done() // this spaces the checks
+
+		// Waiting out the timeout spaces the checks. It also holds back a check that fails at once,
+		// so the call always gets the time that errFrozen reports.
+		<-check.Done()
 		cancel()
 
-		// A node that rejects the caller is not frozen.
+		// A node that rejects the caller, or lacks the keys to verify its OIDC token, is not
+		// frozen.
 		responded := err == nil || isAccessError(err) || lacksKeys(err)
 		if !responded && !contextDone(ctx) {
 			abandon(errFrozen)
@@ -183,8 +198,10 @@ func (a attempt) finish(try context.Context, f failure) *searchResult {
 		return &searchResult{addr: l.addr}
 	}
 
-	// A link that has failed is replaced. A connected one is replaced only after a timeout that may
-	// be the connection's fault, as opposed to the node's load.
+	// With redial, releaseLink discards the link, so that the next attempt dials again. A link that
+	// has failed is replaced, and one that is still connecting is kept. A connected one is replaced
+	// only after a timeout that may be the connection's fault, as opposed to the node's load: the
+	// node has sent nothing lately, or a load balancer may pick a better one.
 	redial := l.needsRedial(expired && c.suspect(l))
 
 	// Two kinds of rejection may be temporary, so the caller must retry them. If the client's
@@ -230,8 +247,12 @@ func (a attempt) recordOnLink(failed, expired bool) {
 		l.timeouts.Add(1)
 		return
 	}
+
+	// The referrer has redirected the call to the leader, and will be asked to forward it if the
+	// leader is unreachable. It has neither served nor rejected the call yet, so nothing is
+	// recorded.
 	if a.search.referrer == l.addr {
-		return // the member has only redirected the call, and may yet forward it
+		return
 	}
 
 	l.timeouts.Store(0)
@@ -239,12 +260,13 @@ func (a attempt) recordOnLink(failed, expired bool) {
 		return
 	}
 
-	// One rejection is tolerated, because Conn.reopen then asks the member again, which may hold the
-	// request until a node serves. A member that keeps rejecting calls may be cut off from the
-	// others.
+	// One rejection is tolerated, because Conn.reopen, which replaces a lost session, then asks the
+	// member again, which may hold the request until a node serves. A member that rejects another
+	// call may be cut off from the others. rejected is never reset; only a new link starts without
+	// it.
 	rejectedBefore := l.rejected.Swap(true)
 	if rejectedBefore && time.Since(l.created) > rebalanceAfter {
-		const noLag = 0 // only a dialRace measures how late its timers are
+		const noLag = 0 // rebalance allows for late timers, but only connect measures them
 		a.conn.rebalance(l, noLag)
 	}
 }

@@ -17,6 +17,9 @@ import (
 
 // trustDigest identifies the CAs in a CA file. It leaves out those that another one in the file has
 // issued, because each site may list its own intermediate.
+//
+// Two CAs that have signed each other are both left out, unless the file also has their self-signed
+// certificates.
 func trustDigest(cas []*x509.Certificate) string {
 	var top []*x509.Certificate
 	for _, ca := range cas {
@@ -38,7 +41,9 @@ func issuedBy(ca, parent *x509.Certificate) bool {
 	return bytes.Equal(parent.RawSubject, ca.RawIssuer) && ca.CheckSignatureFrom(parent) == nil
 }
 
-// rootDigest identifies the root CA of cert's chain. It returns "" if that root is not among cas.
+// rootDigest identifies the root CA of cert's chain. It returns "" if the chain does not verify
+// now, for example because that root is not among cas or a certificate has expired. cert must have
+// a Leaf and a chain, as one from readKeyPair does.
 func rootDigest(cert *tls.Certificate, cas []*x509.Certificate) string {
 	opts := x509.VerifyOptions{
 		Roots:         x509.NewCertPool(),

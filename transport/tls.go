@@ -205,8 +205,9 @@ type CertificateStatus struct {
 	Err       error             // why that chain is invalid, or nil
 	ReloadErr error             // why its files could not replace it, or nil
 
-	// TrustedCAs and RootCA are opaque digests, for comparing members. They identify the CAs in use from
-	// the CA file, and the root of Leaf's chain. RootCA is empty if the file lacks that root.
+	// TrustedCAs and RootCA are opaque digests, for comparing members. They identify the CAs in use
+	// from the CA file, and the root of Leaf's chain. RootCA is empty if the chain did not verify
+	// when it was loaded, as when the file lacks that root.
 	TrustedCAs, RootCA string
 }
 

@@ -115,6 +115,8 @@ func (g *Group) Add(name string, definition uint32) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
+	// This may drop a channel from watch without closing it. Only a scheduler that is being
+	// replaced can still wait for that, and the new one calls watch and reads the triggers itself.
 	g.jobs[name] = &groupJob{definition: definition}
 	g.markChanged()
 }
@@ -129,8 +131,9 @@ func (g *Group) Drain(name string) {
 	g.update(name, func(j *groupJob) { j.stoppedAt = cmp.Or(j.stoppedAt, time.Now()) })
 }
 
-// Remove drains a job, and drops it after about as long as an exit takes to be noticed. While another
-// job drains, it is kept, because the process cannot be replaced until then.
+// Remove drains a job, and drops it after about as long as an exit takes to be noticed. While
+// another job drains, it is kept, because the process cannot be replaced until then. The cluster
+// thus sees that its scheduler is on the way out, instead of seeing none.
 func (g *Group) Remove(name string) {
 	g.update(name, func(j *groupJob) {
 		j.removedAt = time.Now()
@@ -147,8 +150,9 @@ func (g *Group) SetReloadFailed(failed bool) {
 	g.markChanged()
 }
 
-// Flush waits briefly for a heartbeat with the changes so far. Call it before an exit, or the cluster
-// would compare the next process's definitions with this one's.
+// Flush waits briefly for a heartbeat with the changes so far. Call it before an exit, so that the
+// cluster learns that the jobs are stopping. It compares the definitions of active schedulers only,
+// and would otherwise compare the next process's with this one's.
 func (g *Group) Flush(ctx context.Context) {
 	g.mu.Lock()
 	sent := g.sent
@@ -277,7 +281,7 @@ func (g *Group) nextHeartbeat(id leases.ID) (_ runs.Heartbeat, sent chan struct{
 	h := runs.Heartbeat{
 		ID:           id,
 		Owner:        g.owner,
-		Leases:       slices.Sorted(maps.Keys(g.jobs)),
+		Leases:       slices.Sorted(maps.Keys(g.jobs)), // a job has the name of its lease
 		Reports:      map[string]runs.Report{},
 		ReloadFailed: g.reloadFailed,
 	}

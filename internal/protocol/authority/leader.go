@@ -19,6 +19,8 @@ import (
 // promise not to; see window.go. This file follows the term, keeps the lease table's epoch (the
 // upper part of its fencing tokens) in step with the register, and passes leadership on if no
 // window opens.
+//
+// Labels such as S7 and V2 name the failure scenarios in docs/design/protocol-rationale.md.
 type leaderState struct {
 	group   leases.ID
 	term    uint64
@@ -34,7 +36,7 @@ type leaderState struct {
 	poll       *promisePoll        // the latest request for promises, or nil
 	nextWrite  clock.Instant
 	nextPoll   clock.Instant
-	raiseTask  *task
+	raiseTask  *task // the latest RaiseEpoch, or nil
 
 	lastWriteSent clock.Instant // start of the request that wrote lastWrite
 	unconfirmed   bool          // the latest window write is not known to have succeeded
@@ -118,8 +120,10 @@ func (m *Machine) awaitsFirstWrite() bool {
 	return m.leader != nil && !m.leader.hasWritten() && m.root.Mode == Raft
 }
 
-// wantedEpoch returns the epoch that the leader should move to, and why, if it should. Such a bump
-// is written to the root register first. raise then applies it to the table.
+// wantedEpoch returns the epoch that the leader should move to, if any, and the reason for the root
+// register's history: Raised if an operator asked for it, and otherwise Bump. Either way the change
+// is called a bump, and has two steps. It is written to the root register first. raise then applies
+// it to the table.
 func (m *Machine) wantedEpoch() (epoch uint32, reason Reason, ok bool) {
 	current := m.root.Epoch
 
@@ -141,6 +145,8 @@ func (m *Machine) raise(now clock.Instant) Action {
 		return nil // the table lacks the leases from fallback mode, which a bump would hide
 	}
 
+	// Every call of Next can get here. The task is not due while a RaiseEpoch for this epoch is in
+	// progress, or waits for its retry.
 	epoch := m.root.Epoch
 	if m.node.Epoch >= epoch || !m.leader.raiseTask.due(epoch, now) {
 		return nil
@@ -156,21 +162,25 @@ func (m *Machine) ReachedEpoch(epoch uint32) bool {
 	return m.root.Epoch >= epoch && m.node.Epoch >= epoch
 }
 
-// transferLeadership gives up leadership after the stall timeout without a window (V2). A leader
-// that has served only on promises, and cannot write, also makes way for a node that can. That node
-// does not depend on every other member.
+// transferLeadership passes leadership to a node that can lead, which means that it could write the
+// root register (see CanLead). It does so in two cases, each after StallTimeout (2.5 s by default):
+//   - The leader has no window, so nobody serves (V2).
+//   - It has served only on promises in this term, and cannot write. Its window then depends on
+//     every candidate, whereas a successor's would not.
 func (m *Machine) transferLeadership(now clock.Instant) Action {
 	if !m.on(rules.TransferLeadership) {
 		return nil
 	}
 
 	l := m.leader
+	// One confirmed write in this term rules out the second case, even if writes fail now.
 	canWrite := l.hasWritten() || m.CanLead(now)
 	if !l.lacksWindow() && canWrite {
 		return nil
 	}
 
-	// Each attempt at a transfer starts the wait again, and so does catching up in a new term.
+	// Each attempt at a transfer starts the wait again, and so does catching up in a new term. In
+	// the second case closedSince is 0, so only those two count.
 	stalledSince := max(l.closedSince, l.lastTransfer, l.readyAt)
 	if now.Before(stalledSince.Add(m.durations.StallTimeout)) {
 		return nil
@@ -210,7 +220,8 @@ func (m *Machine) Successors(now clock.Instant) []string {
 }
 
 // onlyRootWritesFail reports whether this leader can write its heartbeat, a register of its own in
-// the arbiter, but not the root register.
+// the arbiter, but not the root register. A successor would probably fail in the same way, and the
+// transfer would discard a window that promises can keep open or reopen.
 func (m *Machine) onlyRootWritesFail(now clock.Instant) bool {
 	if !m.CanLead(now) {
 		return false
@@ -219,8 +230,11 @@ func (m *Machine) onlyRootWritesFail(now clock.Instant) bool {
 		return true
 	}
 
-	// Writes may hang for this node alone, and then a successor would help. So an unconfirmed write
-	// counts only while promises can still be expected to open the window.
+	// A write without a response is weaker evidence: writes may hang for this node alone, and then
+	// a successor would help. So the leader stays only while it can expect promises to open the
+	// window. That needs every candidate, so no member may be out of reach (m.absent). It stops
+	// expecting them once the window has been closed for OutageTimeout, which is twice
+	// StallTimeout.
 	l := m.leader
 	closedForLong := l.lacksWindow() && now.Sub(l.closedSince) >= m.durations.OutageTimeout
 	reachesAll := len(m.absent) == 0

@@ -23,13 +23,17 @@ import (
 // The levels of confirmation are Local (this member), TwoSites and All. A client that asks for Auto
 // gets TwoSites, or else OneSite if the other site does not respond. An actor is retired once it is
 // known to be no member's current process. Compaction then removes its dots (see compact.go).
+// tracker.gen lists the current processes, and so tells which actors are retired.
+//
+// There are no locks, because the caller serializes all calls to a Replica.
 
 // pendingWrite is a write that is stored locally and awaits confirmation.
 type pendingWrite struct {
 	key checkpoints.Key
 
-	// seq is the value of keyTracker.seq, the counter of local changes, at this write or a later change to
-	// the key. A peer that has the changes up to seq has the write. It is 0 if the key is absent.
+	// seq is the value of keyTracker.seq, the counter of local changes, at this write or a later
+	// change to the key. A peer that has the changes up to seq has the write. It is 0 if the key is
+	// absent, as after a Drop of no versions, and then there is nothing that a peer could lack.
 	seq uint64
 
 	want    peers.Confirmation
@@ -66,7 +70,7 @@ func (r *Replica) Put(
 
 	// Fetch the unknown versions with a plain read, then store the write. Canceling the read runs its
 	// callback too, which must then not store anything.
-	const complete = false
+	const complete = false // a complete read would wait for all sites but one
 	canceled := false
 	cancelPut := func() {}
 	cancelRead := r.Read(p.Key, unknown, complete, func(result checkpoints.ReadResult) {
@@ -93,6 +97,7 @@ func (r *Replica) put(
 		return func() {}
 	}
 
+	// If p is a retry, the store returns the version that it already has, and adds none.
 	trusted := p
 	trusted.Context = p.Context.Minus(r.unknownDots(p)).Union(r.writerDots(p))
 	v, err := r.store.Put(trusted, quota, r.cfg.Self.Name, r.cfg.Self.Site, at)
@@ -118,9 +123,11 @@ func (r *Replica) unknownDots(p checkpoints.Put) vclock.Context {
 	return others.Minus(r.store.State(p.Key).Context)
 }
 
-// writerDots returns the dots of p's writer, if that writer has the winning version. p should replace
-// them, but its context omits the writes whose responses were lost. Reads do not list those as
-// conflicts, so they would otherwise accumulate up to the sibling limit.
+// writerDots returns the dots of p's writer, if that writer has the winning version, the greatest
+// by token and then N (see checkpoints.Compare). p should replace them, but its context omits the
+// writes whose responses were lost. Reads list only the other writers' versions as conflicts, so
+// the winner's would accumulate unseen up to the sibling limit. A losing writer's are listed, and
+// can be dropped.
 func (r *Replica) writerDots(p checkpoints.Put) vclock.Context {
 	versions := r.store.State(p.Key).Versions
 	if len(versions) == 0 {
@@ -146,10 +153,11 @@ func (r *Replica) writerDots(p checkpoints.Put) vclock.Context {
 func (r *Replica) nextContext(p checkpoints.Put, dot vclock.Dot) vclock.Context {
 	next := p.Next(dot)
 
-	// A writer that never reads again gains an actor with each member that it outlives. A synced member
-	// has fetched the writes that were confirmed before it started. If it does not know a retired actor's
-	// dots, they were compacted or lost, so the writer can forget them. If one arrives after all, its
-	// version is kept as a conflict.
+	// A writer that never reads again gains an actor with each member that it outlives, so trim a
+	// context that has more than smallContext intervals. Forgetting a dot loses no data: the next
+	// Put only fails to replace that version, which is kept as a conflict. It is also unlikely to
+	// exist. A synced member has fetched the writes that were confirmed before it started (see
+	// syncstate.go), so a retired actor's dots that it does not know were compacted or lost.
 	if next.Len() > smallContext && r.synced {
 		next = next.Minus(r.unknownDots(p).Only(r.tracker.gen.retired))
 	}
@@ -228,7 +236,8 @@ func (r *Replica) markAcked(p *peer, match func(*pendingWrite) bool) {
 	}
 }
 
-// confirm completes w if it has reached the requested confirmation.
+// confirm completes w if it has reached the requested confirmation. Tick also calls it for every
+// pending write, because oneSiteAt can pass without any message.
 func (r *Replica) confirm(w *pendingWrite) {
 	r.updateReceipt(w)
 	if w.satisfied() {
@@ -274,6 +283,9 @@ func (r *Replica) updateReceipt(w *pendingWrite) {
 // atTwoSites reports whether two sites have w, or two members in a single-site cluster. A member does
 // not count while it is new, that is, while some peer may not have it in its configuration. A read at
 // that peer would not ask it (see member.go).
+//
+// The other levels need no such exception. With All, the old members have the write too. With
+// OneSite, a read relies on the watermark in the arbiter, whichever members it asks.
 func (r *Replica) atTwoSites(w *pendingWrite) bool {
 	copies := 0
 	sites := map[string]bool{}
@@ -315,6 +327,7 @@ func (r *Replica) siteSuffices(want peers.Confirmation, hasWrite func(*peer) boo
 		return false
 	}
 
+	// sites always has a key for this site, but lists only peers. This member is the first copy.
 	localPeers := r.sites()[r.cfg.Self.Site]
 	return len(localPeers) == 0 || slices.ContainsFunc(localPeers, hasWrite)
 }

@@ -28,13 +28,15 @@ const keptTimes = 10
 type eviction struct {
 	// Latest is their latest scheduled time, in Unix milliseconds.
 	Latest int64 `json:"latest"`
-	// Token is higher than their tokens. A clear of an evicted time puts it into the new record, which
-	// then rejects the delayed requests of the evicted attempt.
+	// Token is higher than their tokens. When an operator clears an evicted time, the new record
+	// gets this token in place of the lost one, and so still rejects the delayed requests of the
+	// evicted attempt.
 	Token uint64 `json:"t,string"`
 }
 
-// isFrequent reports whether a start of the time at evicts earlier ones. It is false for at most one
-// time in an hour, and for all times of an hourly or daily job.
+// isFrequent reports whether a start of the time at evicts earlier ones. It does if the job's
+// current schedule, the latest in the history h, is due again within an hour. An hourly or daily
+// job therefore evicts nothing, and any job skips eviction for at most one scheduled time per hour.
 func (h schedules) isFrequent(at time.Time) bool {
 	schedule := parse(h.expr())
 	if schedule == nil { // only the key can show how often the job runs

@@ -27,9 +27,9 @@ type Counts struct {
 	Grants           int
 	Breaks           int // leases that an operator broke
 	Bumps            int // new epochs without a change of mode
-	Ceilings         int // changes of the longest allowed TTL
-	Unanimous        int // a leader came to rely on the other nodes' promises instead of the arbiter
-	InheritedWindows int // those times at which it had not written the arbiter in its term
+	Ceilings         int // the longest allowed TTL rose or fell
+	Unanimous        int // a leader began to serve on promises not to take over, not on arbiter writes
+	InheritedWindows int // those times at which it was a new leader that had not yet written the arbiter
 	Unacknowledged   int // committed ops whose outcome was reported as unknown
 
 	// Entering fallback mode.
@@ -83,7 +83,8 @@ func (c *Counts) addOutcome(outcome table.Outcome) {
 	}
 }
 
-// addReclaim counts the result of a reclaim. An error without an outcome is not a rejection.
+// addReclaim counts the result of a reclaim. An error without an outcome, which leaves the zero
+// value table.Ignored, is not a rejection.
 func (c *Counts) addReclaim(res table.Result, err error) {
 	switch {
 	case err == nil && res.Outcome == table.Reclaimed:
@@ -137,7 +138,7 @@ func (c *Counts) addAuthorityChange(before, after *authority.Root) {
 	}
 }
 
-// add adds the counts of another run.
+// add adds the counts of another run. It must list every field of Counts.
 func (c *Counts) add(other Counts) {
 	c.Events += other.Events
 	c.Elections += other.Elections

@@ -41,7 +41,7 @@ func (v *Violation) Error() string { return fmt.Sprintf("%s at %v: %s", v.Invari
 func (s *Sim) violate(invariant, format string, args ...any) {
 	// A test may select one invariant (Config.Only), to show that this one breaks, even if another
 	// would break first. A stuck script always counts, because the test has then not run its
-	// scenario.
+	// scenario. A "raft" violation is skipped like any other that was not selected.
 	checked := s.only == "" || s.only == invariant || invariant == "script"
 	if s.violation != nil || !checked {
 		return
@@ -141,6 +141,7 @@ func (s *Sim) checkTokenOrder(a *attempt) {
 		return
 	}
 
+	// newestHolder is not nil here: no grant has token 0, so a name's first hold returns above.
 	extendsNewest := token == history.newestToken && history.newestHolder == a
 	if !extendsNewest {
 		s.violate("I3", "%s holds %s with token %s after %s held it with %s",
@@ -240,8 +241,9 @@ func (s *Sim) rootWritten(reg arbiter.Register) {
 	s.counts.addRootChange(&s.root, &root)
 	s.root = root
 
-	// This is no check. Simulated leaders propose every node in listed as a takeover candidate, so
-	// that one which was dropped can return.
+	// This is no check. A leader drops a dead node from the takeover candidates. s.listed remembers
+	// every node that has ever been one, and simulated leaders propose them all again, so that a
+	// dropped node can return.
 	for _, name := range root.Candidates {
 		s.listed.add(nodeIndex(name))
 	}

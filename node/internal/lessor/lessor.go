@@ -54,11 +54,11 @@ import (
 type Lessor struct {
 	// These fields are constant after Init.
 	cfg        Config
-	authority  Authority // nil unless it serves a Raft leader that has an arbiter
+	authority  Authority // says when a Raft leader that has an arbiter may serve; otherwise nil
 	replicator replicator
 	domain     string          // such as "@jobs"; empty if it serves the cluster's own table
 	ctx        context.Context // ends when the lessor stops
-	counts     *leaseCounts    // this lessor's copy of the busiest counters (see Metrics)
+	counts     *leaseCounts    // one stripe of the busiest counters, so that lessors rarely contend
 
 	mu        sync.Mutex                          // guards the fields below and the replicator's state
 	queues    map[string]*waitQueue               // by lease name
@@ -120,7 +120,8 @@ func (le *Lessor) Init(ctx context.Context) {
 	le.replicator.init()
 }
 
-// Run starts the background goroutines in running. They stop when ctx ends.
+// Run starts the background goroutines in running. They stop when ctx ends, which must be the
+// context that was passed to Init.
 func (le *Lessor) Run(ctx context.Context, running *sync.WaitGroup) {
 	le.replicator.run(ctx, running)
 	running.Go(func() { le.positionLoop(ctx) })
@@ -179,7 +180,7 @@ func (le *Lessor) replicate(op table.Op, callback fsm.Callback) error {
 
 		if err == nil && result.Outcome == table.StaleEpoch {
 			le.cfg.Metrics.stale.Inc()
-			le.repropose(op, callback)
+			le.repropose(op, callback) // the replicator gives it the current epoch
 		} else {
 			callback(result, err)
 		}
@@ -190,6 +191,8 @@ func (le *Lessor) replicate(op table.Op, callback fsm.Callback) error {
 		return err
 	}
 
+	// The callback cannot have run yet. The Raft and fallback replicators only queue the op, and
+	// take mu before they call back.
 	le.draining.proposed++
 	return nil
 }

@@ -12,7 +12,9 @@ import (
 // still has the holder's session and token, so a delayed duplicate cannot end a later lease. Once
 // the op is applied, the replicator calls Lessor.ended, which offers the name to the first waiter.
 
-// release ends session's lease and waits for the result.
+// release ends session's lease and waits for the result. It serves Session.Release, a delegate that
+// gives up its domain, and a transfer that cannot grant. It needs no admit, because ctx ends the
+// wait. The first waiter is proposed only after the release has been applied.
 func (le *Lessor) release(ctx context.Context, session leases.ID, ref leases.Ref) error {
 	if err := le.validateRef(ref); err != nil {
 		return err
@@ -22,8 +24,9 @@ func (le *Lessor) release(ctx context.Context, session leases.ID, ref leases.Ref
 	return releaseError(ref, result, err)
 }
 
-// startRelease is a non-blocking release of a validated ref. If it returns nil, req gets a response
-// no later than the end of its session.
+// startRelease is a non-blocking release of a validated ref, for StartRelease. If it returns nil,
+// req gets a response no later than the end of its session: admit fails if the lessor is not
+// serving or the session has ended, and otherwise registers req with the session.
 func (le *Lessor) startRelease(req *request, ref leases.Ref) error {
 	le.mu.Lock()
 	defer le.mu.Unlock()
@@ -37,6 +40,8 @@ func (le *Lessor) startRelease(req *request, ref leases.Ref) error {
 	})
 
 	// Propose the first waiter's grant right behind the release, so that both can share a commit.
+	// That is safe whatever becomes of the release. advanceEarly does nothing if the lease has
+	// ended already, and the table rejects the grant if the name is still held.
 	le.advanceEarly(req.session.id, ref)
 	return nil
 }
