@@ -76,7 +76,8 @@ func WithRetryDelay(d time.Duration) CronOption {
 	return cronOption(func(o *cronOptions) { o.policy.RetryDelay = d })
 }
 
-// WithCatchUp runs up to n missed times, from 0 (the default) to 1000, in order before the latest one.
+// WithCatchUp makes a job that has fallen behind run up to n earlier scheduled times, in order, before
+// the latest one. That includes the retry of an interrupted run. n is from 0 (the default) to 1000.
 func WithCatchUp(n int) CronOption {
 	return cronOption(func(o *cronOptions) { o.policy.CatchUp = n })
 }

@@ -73,7 +73,9 @@ var ErrGap = errors.New("earlier messages are lost or unreachable")
 // GapError reports that no reachable member has the messages that a new one must follow. The
 // Publisher no longer orders its messages after them, so publishing again can succeed.
 type GapError struct {
-	Missing Position // if the members could not be asked in time, all that the message had to follow
+	// Missing holds those messages. If the members did not respond in time, it holds every message
+	// that the new one had to follow.
+	Missing Position
 }
 
 func (e *GapError) Error() string { return ErrGap.Error() + "; publish again to continue without them" }

@@ -28,11 +28,14 @@
 //	members:
 //	  - {name: payments, site: aws, address: "payments.default.svc:7420"}
 //	stores:
-//	  - dynamodb://coordd?region=eu-central-1&site=aws
+//	  - dynamodb://coordd?region=eu-central-1&site=aws # or postgres://app@db.example.com/app
+//	clients: # other programs, such as an operator's coordd command; the replicas need no entry
+//	  - {name: ops, names: ["*"], verbs: [admin, acquire]}
 //
 // Then run "coordd init cluster.yaml" once. It writes the member's file and certificates to
 // cluster/members/payments. Mount that directory in every replica, and pass its coordd.yaml to [Open].
-// Without a file, use [WithStores] and [WithEphemeral].
+// The address is where other programs reach any replica. To run several replicas on one host, give
+// each its own COORDD_LISTEN. Without a file, use [WithStores] and [WithEphemeral].
 //
 // # Running and stopping
 //

@@ -100,8 +100,8 @@ func (m *Member) start(ctx context.Context, o options) error {
 	return nil
 }
 
-// Client returns the member's in-process client. It has the member's site and logger, and the policy does not
-// apply to it. Close closes it.
+// Client returns the member's in-process client. It has the member's site and logger, and may use
+// any name, whatever the cluster's access policy says. Close closes it.
 func (m *Member) Client() *client.Client { return m.client }
 
 // Node returns the member's node, which reports readiness, status and fatal errors. Close closes it.
@@ -114,9 +114,10 @@ func (m *Member) Handler() http.Handler { return m.node.Handler() }
 // Close releases the client's leases, closes the node and then the stores. An ephemeral member leaves its cluster.
 // Close interrupts a run of [client.Client.Cron], so wait for that call to return first.
 //
-// It waits until ctx ends, or for 20 s plus the node's CloseDelay if ctx has no deadline. The client gets at most
-// half of that time. Do not pass a context that a signal has already canceled: the member would hand nothing
-// over, as in a crash. Later calls wait for the first and return its result.
+// It waits until ctx ends, or for 20 s plus the node's CloseDelay if ctx has no deadline. The client
+// gets at most half of that time. Do not pass a context that a signal has already canceled: the member
+// would then stop as in a crash, without releasing its leases or moving the leadership. Later calls
+// wait for the first and return its result.
 func (m *Member) Close(ctx context.Context) error {
 	m.closing.Do(func() { m.closeErr = m.close(ctx) })
 

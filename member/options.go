@@ -39,8 +39,8 @@ func WithStores(id string, urls ...string) Option {
 	}
 }
 
-// WithEphemeral sets the key ephemeral: members come and go, like the replicas of a Deployment. See
-// [node.Config].
+// WithEphemeral turns on the setting ephemeral: members come and go, like the replicas of a
+// Deployment. See [node.Config].
 func WithEphemeral() Option { return WithSetting("ephemeral", "true") }
 
 // WithSetting sets any key of a member's file, as in WithSetting("max-ttl", "30s"). The value has the syntax of

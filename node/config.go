@@ -135,7 +135,7 @@ type Config struct {
 	// accepts as many again from members that stop.
 	MaxDomains int
 	// MaxDelegatedTTL is the longest TTL of a name in a domain, up to MaxTTL (default
-	// leases.DefaultTTL). A crashed delegate blocks its domains for about 10 s longer than this.
+	// leases.DefaultTTL). A crashed delegate blocks its domains for 7 to 11 s longer than this.
 	MaxDelegatedTTL time.Duration
 	// DomainSites pins domains, such as "@jobs", to sites. Another site holds such a domain only
 	// while no member of its own site is reachable. Use the same value on all members.

@@ -23,7 +23,7 @@ import (
 // Settings are fixed for the life of an arbiter. Zero values select the defaults.
 type Settings struct {
 	// Lease is the authority lease: how long an isolated leader keeps serving. It accounts for most
-	// of the takeover time. The range is 1 s to 1 min (default 5 s).
+	// of the takeover time. The range is 1 s to 1 min (default 2 s).
 	Lease time.Duration
 	// Shards is the layout of the lease table in the arbiter (default: leases.DefaultShards shards
 	// of leases.DefaultShardBytes).
@@ -63,9 +63,13 @@ func (s Settings) Validate() error {
 
 // Info describes an arbiter.
 type Info struct {
-	ID       string    // for replicated.New and coordd serve --arbiter-id
-	Cluster  leases.ID // of the cluster that uses it or will bootstrap in it; one that adopts it keeps its own
-	Claimed  bool      // a cluster uses it
+	ID string // for replicated.New and coordd serve --arbiter-id
+
+	// Cluster is the ID of the cluster that uses the arbiter, or that a new cluster will get. A running
+	// cluster that adopts an unclaimed arbiter keeps its own ID instead.
+	Cluster leases.ID
+
+	Claimed  bool // a cluster uses the arbiter
 	Settings Settings
 }
 

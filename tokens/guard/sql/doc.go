@@ -33,7 +33,7 @@
 // Each lease has a fence row in coordd_fence. A guarded transaction holds a shared lock on that row
 // and proceeds only if the row has its token. One holder's transactions therefore run concurrently,
 // and a newer holder's claim waits for them to end. After the claim, no lower token can commit a
-// guarded transaction. Except in SQLite, the server ends the transaction of a stopped holder (see
+// guarded transaction. Except in SQLite, the server ends the transaction of a paused holder (see
 // [IdleTimeout]).
 //
 // WithinTx also writes a random ID, its commit marker, to coordd_fence_write. If COMMIT

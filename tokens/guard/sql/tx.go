@@ -18,7 +18,7 @@ import (
 // token in ctx. A newer holder's claim waits for the transaction to end. One holder's transactions
 // can run concurrently. opts is passed to sql.DB.BeginTx and must not be read-only.
 //
-// The server rolls the transaction back if f leaves it idle for 30s, so that a stopped holder does
+// The server rolls the transaction back if f leaves it idle for 30s, so that a paused holder does
 // not block its successor. See IdleTimeout.
 //
 // f runs up to 100 times. It is retried after a serialization failure, deadlock, lock timeout or
