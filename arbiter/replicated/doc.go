@@ -35,5 +35,7 @@
 //
 // Each register is a Paxos state machine whose log is collapsed into its latest value, as in CASPaxos
 // (Rystsov, 2018). The stores are passive: a node performs an acceptor's step by a conditional write.
-// Labels P1 to P12 refer to section 11 of docs/design/protocol.md.
+// Labels P1 to P12 refer to section 11 of the [protocol].
+//
+// [protocol]: https://github.com/coordd/coordd/blob/main/docs/design/protocol.md
 package replicated

@@ -4,6 +4,10 @@
 //
 // Each case opens several guards, drops or delays their requests with an [Injector], and inspects the
 // store directly. [RunMutants] verifies that the suite detects common bugs on that store.
+//
+// The [test of the memory guard] is a complete example.
+//
+// [test of the memory guard]: https://github.com/coordd/coordd/blob/main/tokens/guard/memory/suite_test.go
 package guardtest
 
 import (
