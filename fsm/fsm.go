@@ -162,7 +162,7 @@ func (f *FSM) restartFeed() {
 	f.feed.restart(leases.Position{Epoch: f.table.Epoch(), Revision: f.table.Revision()})
 }
 
-// halt stops the FSM for good. Skipping what it cannot read would leave this member with a different
+// halt permanently stops the FSM. Skipping what it cannot read would leave this member with a different
 // table from the others. The caller must hold mu.
 func (f *FSM) halt(err error) {
 	f.haltErr = err

@@ -156,7 +156,7 @@ func (k *keyPair) checkReplacement(leaf, expiring *x509.Certificate, chainErr er
 		return err
 	}
 
-	// The chain can be judged only if the CA file has ever vouched for this side's own certificate.
+	// The chain can be judged only if the CA file has ever verified this side's own certificate.
 	if k.trusted && chainErr != nil {
 		if _, unknownCA := errors.AsType[x509.UnknownAuthorityError](chainErr); !unknownCA {
 			return chainErr // such as an intermediate that its CA may not sign

@@ -95,7 +95,7 @@ func (s *Store) isOwnArbiterLocked(set marker, markers []marker) bool {
 		return true
 	}
 	if s.latest.hasSet() {
-		return false // the first set has decided the arbiter for good
+		return false // the first set has permanently decided the arbiter
 	}
 	if set.Arbiter == s.id {
 		return true

@@ -25,7 +25,7 @@ import (
 // ahead by writing the root register, or by getting a promise not to take over from every takeover
 // candidate. Normally only those nodes, which the register lists, may take over.
 //
-// But ephemeral candidates may all be gone for good, so a new node must be able to take over,
+// But ephemeral candidates may all be permanently lost, so a new node must be able to take over,
 // although it has promised nothing. So promises keep the window open only for a limited time after
 // the leader's last write (30 s by default), and the new node waits that long.
 

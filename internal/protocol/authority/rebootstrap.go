@@ -10,7 +10,7 @@ import (
 )
 
 // In fallback mode, the nodes serve leases from the arbiter, and need a Raft leader only to return
-// to Raft mode. A group that has lost most of its voters for good will never elect one. A
+// to Raft mode. A group that has permanently lost most of its voters will never elect one. A
 // rebootstrap replaces it: one node forms a new group, and its failback (the return to Raft mode)
 // records that group in the arbiter's root register. The others then join it
 // (docs/design/protocol.md, section 7).

@@ -3,7 +3,7 @@ package authority
 import "github.com/coordd/coordd/leases/clock"
 
 // task tracks a slow action that the driver performs for one epoch: an Import, a RaiseEpoch or a
-// Survey. The Machine decides anew in every call of Next what is needed, so without a task it would
+// Survey. The Machine decides again in every call of Next what is needed, so without a task it would
 // start the same action again and again. A nil task is one that has never started.
 type task struct {
 	epoch   uint32

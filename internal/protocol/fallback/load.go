@@ -22,7 +22,7 @@ var ErrOverloaded = errs.Errorf(leases.ErrExhausted,
 const (
 	// A request has queued at the arbiter if it took queueDelay longer than the fastest recent one,
 	// while at least minConcurrency were in flight. In a comparison with the fastest ever, a store
-	// that has become slower would look overloaded for good.
+	// that has become slower would look overloaded forever.
 	queueDelay     = 150 * time.Millisecond
 	minConcurrency = 6
 

@@ -37,7 +37,10 @@ type memoryGuard struct {
 // It must be called before the first connection.
 func (g *Gate) LimitMemory(limit uint64) {
 	m := &g.memory
-	m.limit, m.live, m.conns, m.sent = limit, liveHeap, map[*gatedConn]struct{}{}, map[*quotas.Quota]int64{}
+	m.limit = limit
+	m.live = liveHeap
+	m.conns = map[*gatedConn]struct{}{}
+	m.sent = map[*quotas.Quota]int64{}
 }
 
 // liveHeap includes the stacks, which are most of the memory of a waiting call.

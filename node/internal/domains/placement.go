@@ -187,7 +187,7 @@ func (d *Domain) moveWithinSite(site string, successors []Member) (Member, bool)
 	m.mu.Unlock()
 
 	shared := users > 1 && d.age() >= spreadDelay
-	// Otherwise one acquire by another member could take a domain from its main user for good.
+	// Otherwise one acquire by another member could permanently take a domain from its main user.
 	displaced := users == 1 && d.from.Token != 0 && d.age() >= moveDelay
 
 	for _, o := range successors {

@@ -161,7 +161,7 @@ func (le *Lessor) finishAcquire(q *waitQueue, result table.Result, err error) {
 	transient := le.isTransient(pending, err)
 	retryable := taken || transient
 
-	// A waiter is told about a problem that delays it. Waiting for a domain's next block of fencing
+	// A waiter is notified of a problem that delays it. Waiting for a domain's next block of fencing
 	// tokens, or for the end of a grace period, is normal and does not count.
 	if transient && err != errAwaitingTokens && !errors.Is(err, leases.ErrGrace) {
 		pending.setFailure(err)

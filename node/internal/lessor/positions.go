@@ -10,7 +10,7 @@ import (
 )
 
 // positionUpdates tracks the wait queues in which waiters have moved. A client that waits for a lease
-// is told its position in the queue, when it is queued and whenever that changes. But one grant
+// receives its position in the queue, when it is queued and whenever that changes. But one grant
 // moves every waiter of the name, so telling them at once would make each grant cost as much as the
 // queue is long. Instead the queue is only marked here, and positionLoop sends the latest positions
 // a little later. They are only hints. Lessor.mu guards names.

@@ -118,7 +118,7 @@ func (s *session) StartAcquire(req leases.AcquireRequest, done func(leases.Grant
 
 	// These are the two cases in which Lessor.precheck would block. A Raft leader may have to raise
 	// the TTL ceiling, the arbiter's upper bound on all TTLs. And before a request that does not
-	// wait is told that its name is taken, this node must confirm that its view is current.
+	// wait learns that its name is taken, this node must confirm that its view is current.
 	if le.authority != nil && !le.authority.TTLAllowed(req.TTL) {
 		return false
 	}

@@ -18,7 +18,7 @@ import (
 
 // A command normally inherits the standard streams of this process. Its output goes through pipes
 // instead in two cases: --keep-output stores the end of it with a failed attempt (see tail), and
-// coordd cron --file labels each line with its job (see jobLog). In both cases, whoever reads this
+// coordd cron --file labels each line with its job (see jobLog). In both cases, the reader of this
 // process's output may stall, and that must not keep a job from recording its result.
 
 const (
