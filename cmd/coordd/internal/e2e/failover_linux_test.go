@@ -32,16 +32,7 @@ func TestFailoverShowsProgressOnTerminal(t *testing.T) {
 			t.Errorf("%v: got %q, want the progress cleared away before the error", args, shown)
 		}
 	}
-	got := command(
-		t,
-		"authority",
-		"failover",
-		"--to",
-		"raft",
-		"--admin-socket",
-		path,
-		"--timeout",
-		time.Second.String(),
-	)
+	got := command(t, "authority", "failover", "--to", "raft", "--admin-socket", path,
+		"--timeout", time.Second.String())
 	wantFailure(t, got, cli.ExitUnavailable, "gave up after 1s (--timeout)")
 }

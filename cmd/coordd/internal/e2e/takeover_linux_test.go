@@ -105,16 +105,8 @@ func testLongSiteSplitNeedsForce(t *testing.T) {
 	elapse.For(2*testRebootstrap, "neither site must form a group by itself")
 	q.waitGraceEnd(q.nodes...)
 	b.waitGrants("the sites still grant leases")
-	if got := command(
-		t,
-		"authority",
-		"failover",
-		"--to",
-		"raft",
-		"--force",
-		"--admin-socket",
-		q.socket(0),
-	); got.code != 0 {
+	if got := command(t, "authority", "failover", "--to", "raft", "--force",
+		"--admin-socket", q.socket(0)); got.code != 0 {
 		t.Fatalf("forced failback: %+v", got)
 	}
 	leader, _ := q.waitLeader("a site has formed a group")

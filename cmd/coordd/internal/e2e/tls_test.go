@@ -79,20 +79,8 @@ rules:
 	if err != nil {
 		t.Fatal(err)
 	}
-	admin := selfCommand(
-		t,
-		"member",
-		"transfer-leadership",
-		"n1",
-		"--addr",
-		ports.Address(t)+","+addr,
-		"--cert",
-		ops.Cert,
-		"--key",
-		ops.Key,
-		"--ca",
-		ops.CA,
-	)
+	admin := selfCommand(t, "member", "transfer-leadership", "n1",
+		"--addr", ports.Address(t)+","+addr, "--cert", ops.Cert, "--key", ops.Key, "--ca", ops.CA)
 	admin.Env = append(admin.Env, "COORDD_AUTH_TOKEN_FILE="+token) // the flags override it
 	if out, err := admin.CombinedOutput(); err != nil {
 		t.Errorf("remote admin command: %v: %s", err, out)

@@ -73,15 +73,8 @@ func TestRollingUpgrade(t *testing.T) {
 		}
 	}
 	for _, mode := range []authority.Mode{authority.Fallback, authority.Raft} { // both releases use the shards
-		if got := command(
-			t,
-			"authority",
-			"failover",
-			"--to",
-			string(mode),
-			"--admin-socket",
-			d.socket(0),
-		); got.code != 0 {
+		if got := command(t, "authority", "failover", "--to", string(mode),
+			"--admin-socket", d.socket(0)); got.code != 0 {
 			t.Fatalf("failover to %s: %+v", mode, got)
 		}
 		progress()
