@@ -62,13 +62,8 @@ func SplitValue(value []byte) (data []byte, positions map[string]Position, err e
 // headerError describes a value with a bad header. jsonErr is nil if the JSON itself was valid.
 func headerError(value []byte, jsonErr error) error {
 	const maxQuoted = 60 // bytes
-	quoted := string(value[:min(len(value), maxQuoted)])
-
-	want := `a header line of "` + envelope + envelopeVersion + `", a space and a JSON object of positions`
-	if jsonErr != nil {
-		want += " (" + jsonErr.Error() + ")"
-	}
-	return leases.Invalidf("positions", quoted, "%s", want)
+	return leases.Invalidf("positions", string(value[:min(len(value), maxQuoted)]),
+		"a header line of \"%s%s\", a space and a JSON object of positions (%v)", envelope, envelopeVersion, jsonErr)
 }
 
 // joinValue is the inverse of SplitValue. Data that starts like a header always gets a real one.
