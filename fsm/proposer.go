@@ -43,6 +43,7 @@ type Proposer struct {
 	// Only Run uses the fields below.
 	buf      []byte         // encode buffer
 	inFlight []pendingEntry // in log order
+	latency  time.Duration  // of the latest commit
 }
 
 // Log is the part of *raft.Raft that a Proposer uses.
@@ -73,6 +74,7 @@ type proposal struct {
 type pendingEntry struct {
 	batch  []proposal
 	future raft.ApplyFuture // nil if the batch was rejected before it reached Raft
+	sent   time.Time        // when it was passed to Raft
 	done   chan error       // receives the error for the callbacks, or nil once the entry is applied
 }
 
@@ -102,8 +104,8 @@ func (p *Proposer) SetPostcheck(check func(context.Context) error) { p.postcheck
 
 // SetRoundTrip sets a function that returns the network round trip of a commit. While it is
 // positive, several entries may be in flight. Commit latency would be the wrong signal: it also
-// rises when the CPU is saturated, which is when large batches matter most. Call SetRoundTrip
-// before Run.
+// rises when a disk is slow or the CPU is saturated, which is when large batches matter most. Call
+// SetRoundTrip before Run.
 func (p *Proposer) SetRoundTrip(roundTrip func() time.Duration) { p.roundTrip = roundTrip }
 
 // Propose queues op without blocking. The callback runs on Run's goroutine. After Run has returned,
@@ -140,6 +142,12 @@ func (p *Proposer) Run(ctx context.Context) {
 	)
 
 	for ctx.Err() == nil {
+		// Raft accepts no entry while it waits for the disk, so deliver the results that are ready first.
+		if len(p.inFlight) > 0 && len(p.inFlight[0].done) > 0 {
+			p.finishOldest(ctx, <-p.inFlight[0].done)
+			continue
+		}
+
 		// Submit the next entry if there is room for one. New ops matter only if there is room and the
 		// queue is empty.
 		var wake <-chan struct{}
@@ -180,12 +188,16 @@ func (p *Proposer) startSpacing(timer *time.Timer) <-chan time.Time {
 		return nil
 	}
 
-	spacing := p.roundTrip() / entriesPerRoundTrip
-	if spacing <= 0 {
+	roundTrip := p.roundTrip()
+	if roundTrip <= 0 {
 		return nil
 	}
 
-	timer.Reset(spacing)
+	// Entries overlap on the network, but a disk writes them one after another. If commits take much
+	// longer than the network explains, more entries would only queue there.
+	queueing := p.latency - 2*roundTrip
+	timer.Reset(max(roundTrip/entriesPerRoundTrip, queueing))
+
 	return timer.C
 }
 
@@ -249,10 +261,11 @@ func (p *Proposer) submit(ctx context.Context, batch []proposal, data []byte) pe
 	}
 
 	// A future has no channel that Run could select on, so a goroutine waits for it.
+	sent := time.Now()
 	future := p.log.Apply(data, p.enqueueTimeout)
 	go func() { done <- mapRaftError(future.Error()) }()
 
-	return pendingEntry{batch: batch, future: future, done: done}
+	return pendingEntry{batch: batch, future: future, sent: sent, done: done}
 }
 
 // check returns an error if batch must not be submitted now.
@@ -282,6 +295,8 @@ func (p *Proposer) finishOldest(ctx context.Context, err error) {
 		fail(entry.batch, err)
 		return
 	}
+
+	p.latency = time.Since(entry.sent)
 
 	results, err := p.results(ctx, entry)
 	if err != nil {

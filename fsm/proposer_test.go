@@ -383,7 +383,7 @@ func TestOverlappingEntriesAreCheckedAndReportedInOrder(t *testing.T) {
 		cancel()
 		for i := range maxInFlight + 1 {
 			want := leases.ErrUnknownOutcome
-			if i == rejected {
+			if i == rejected || i == maxInFlight { // results that are ready go before the last op
 				want = leases.ErrUnavailable
 			} else if i < completed-1 {
 				want = nil
@@ -392,7 +392,7 @@ func TestOverlappingEntriesAreCheckedAndReportedInOrder(t *testing.T) {
 				t.Errorf("response %d: got op %s with %v, want %v", i, r.name, r.err, want)
 			}
 		}
-		for _, f := range append(futures[completed-1:], <-log) {
+		for _, f := range futures[completed-1:] {
 			close(f.done)
 		}
 	})

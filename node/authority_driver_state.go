@@ -112,6 +112,7 @@ func (a *authorityDriver) nodeState() authority.NodeState {
 	var counter uint32
 	a.fsm.View(func(t *table.Table) { f.Epoch, counter = t.Epoch(), t.Counter() })
 	f.Alive, f.HasLeader = a.dir.LiveNames(self.Name, root.Group)
+	f.QuorumLosses = slices.Concat(a.faults.QuorumLosses(), a.dir.QuorumLosses())
 	if shards := a.shards.Load(); shards != nil {
 		f.UnrenewedLeases = shards.HasUnrenewed(root.Params.MaxAwaitedTTL())
 	}
@@ -220,9 +221,10 @@ func (a *authorityDriver) status(term uint64, shardUsage []uint32) *AuthoritySta
 		s.Mode, s.Epoch, s.Owner, s.GraceDone, s.History = root.Mode, root.Epoch, root.Owner.Node, root.GraceDone,
 			slices.Clone(root.History)
 		s.WindowRemaining, s.windowSource = m.Window(now, term)
-		s.Partitioned, s.RebootstrapWait, s.FailbackWait = m.Partitioned(), m.RebootstrapWait(), m.FailbackWait()
+		s.Partitioned, s.RebootstrapWait, s.FailbackWait = m.Partitioned(), m.RebootstrapWait(now), m.FailbackWait()
 		s.candidatesDead = m.CandidatesDead(now)
 		s.HolderWait = m.HolderWait(now)
+		s.StabilityWait = m.StabilityWait(now)
 		s.GraceRemaining = m.GraceRemaining(now)
 		s.Arbiter = arbiter.Health{Store: "memory", Reachable: m.ArbiterReachable(now)}
 	})

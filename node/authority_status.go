@@ -29,8 +29,8 @@ const (
 //	Reason           // a string type
 //	At     time.Time // by that member's clock
 //
-// Reason is "bootstrap", "takeover", "forced", "handover", "failback", "imported", "abandoned",
-// "bump", "raised", "adopted" or "recovery".
+// Reason is "bootstrap", "takeover", "unstable", "forced", "handover", "failback", "imported",
+// "abandoned", "bump", "raised", "adopted" or "recovery".
 type Transition = authority.Transition
 
 // AuthorityStatus is a node's view of the root register and of its own authority.
@@ -47,6 +47,7 @@ type AuthorityStatus struct {
 	RebootstrapWait string         // why no new Raft group forms; set in fallback mode without a leader
 	FailbackWait    string         // why the last attempt to fail back failed; set in fallback mode
 	HolderWait      time.Duration  // how much longer the failback may wait for leases to be renewed or expire
+	StabilityWait   time.Duration  // how much longer it waits for a stable Raft leader
 	RunsPaused      bool           // a recovery of the arbiter has paused all runs and restores
 	Arbiter         arbiter.Health // lists at least one store
 	ShardUsage      []uint32       // bytes of leases in each shard
@@ -99,7 +100,7 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 		WindowRemainingMs: uint32(s.WindowRemaining.Milliseconds()), WindowSource: string(s.windowSource),
 		Partitioned: s.Partitioned, RebootstrapWait: s.RebootstrapWait, FailbackWait: s.FailbackWait,
 		Arbiter: healthProto(s.Arbiter), RunsPaused: s.RunsPaused, HolderWaitMs: uint32(s.HolderWait.Milliseconds()),
-		Ephemeral: r.Ephemeral, CandidatesDead: s.candidatesDead,
+		Ephemeral: r.Ephemeral, CandidatesDead: s.candidatesDead, StabilityWaitMs: uint32(s.StabilityWait.Milliseconds()),
 		Shards: &coorddv1.Shards{Count: r.Params.Shards.Count, Bytes: r.Params.Shards.Bytes},
 	}
 	if !r.Group.IsZero() {

@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/internal/state/arbiterqueue"
 	"github.com/coordd/coordd/internal/version"
 	"github.com/coordd/coordd/leases/clock"
+	"github.com/coordd/coordd/node/internal/faults"
 	"github.com/coordd/coordd/transport"
 )
 
@@ -25,6 +26,7 @@ type env struct {
 	fsm     *fsm.FSM
 	gate    *admission.Gate // for the connections of clients and members
 	cpus    *admission.CPUMonitor
+	faults  *faults.Monitor
 	started clock.Instant
 
 	clientCalls *arbiterqueue.Limiter // for every arbiter call that a client causes, except writes of leases

@@ -19,7 +19,7 @@ import (
 
 // Event is a journal entry. Its JSON encoding is stable.
 type Event struct {
-	Kind   string        `json:"kind"` // EventAuthority, EventStale, EventGrant or EventJob
+	Kind   string        `json:"kind"` // EventAuthority, EventStale, EventGrant, EventJob or EventFailing
 	Node   string        `json:"node"` // the node that recorded it
 	Epoch  uint32        `json:"epoch,omitempty"`
 	Mode   string        `json:"mode,omitempty"`
@@ -41,6 +41,7 @@ const (
 	EventStale     = "stale"     // a checkpoint was rejected for a stale token
 	EventGrant     = "granted"   // a grant in fallback mode, which keeps no other history
 	EventJob       = "job"       // an operator controlled a job
+	EventFailing   = "failing"   // a link, disk or store keeps failing or is slow; Reason names it
 )
 
 // Events that clients can trigger are rate limited, so that they cannot push authority changes out
@@ -51,6 +52,7 @@ const (
 	staleBurst     = 48 // also limited to one per lease per refillInterval
 	grantBurst     = 64
 	failedBurst    = 16 // job controls with an unknown outcome
+	failingBurst   = 16
 	journalAge     = 7 * 24 * time.Hour
 )
 
@@ -64,6 +66,7 @@ type journal struct {
 	lastStale     map[string]clock.Instant
 	staleLimiter  rateLimiter
 	failedLimiter rateLimiter
+	partLimiter   rateLimiter
 	granted       grantEvents
 	seen          *authority.Transition // the last transition recorded, or present at startup
 }
@@ -118,6 +121,17 @@ func (j *journal) recordControl(c runs.JobControl) {
 	j.mu.Unlock()
 	if allowed {
 		j.record(Event{Kind: EventJob, Control: c})
+	}
+}
+
+// recordFailing records that a part has begun to fail.
+func (j *journal) recordFailing(part FailingPart) {
+	j.mu.Lock()
+	allowed := j.partLimiter.allow(j.clock.Now(), failingBurst)
+	j.mu.Unlock()
+
+	if allowed {
+		j.record(Event{Kind: EventFailing, Reason: part.Cause})
 	}
 }
 

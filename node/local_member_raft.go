@@ -28,7 +28,7 @@ func (lm *localMember) startGroup() error {
 	started, err := raftgroup.Start(lm.ctx, raftgroup.Config{
 		ServerID: self.ServerID(), Bootstrap: self.Bootstrapping, ElectionTimeout: lm.cfg.ElectionTimeout,
 		FSM: measuredFSM{lm.fsm, lm.metrics}, Storage: storage, ListenerClosed: lm.raftEnded,
-		Log: lm.log, Fail: lm.fail, Configure: lm.cfg.hooks.Configure, Rules: lm.cfg.hooks.Rules,
+		Log: lm.log, Fail: lm.fail, Configure: lm.cfg.hooks.Configure, Rules: lm.cfg.hooks.Rules, Observer: lm.faults,
 		Dial: func(to string, timeout time.Duration) (net.Conn, error) {
 			return lm.dialRaft(self.ServerID(), to, timeout)
 		},

@@ -65,7 +65,7 @@ func newMetrics(c clock.Clock, log *slog.Logger, status func() Status) *nodeMetr
 	m.arbiterCall = m.all.Histogram("arbiter_duration_seconds",
 		"Duration of root register calls.", metrics.LatencyBuckets)
 	m.changes = m.all.CounterVec("authority_changes_total",
-		"reason", "Authority changes seen by this node, by reason.", "takeover", "forced")
+		"reason", "Authority changes seen by this node, by reason.", "takeover", "unstable", "forced")
 	m.surveys = m.all.CounterVec("surveys_total",
 		"outcome", "Surveys that this node ran to end a grace period early, by outcome.")
 	m.delegationsEnded = m.all.CounterVec("delegations_ended_total",
@@ -246,6 +246,7 @@ func (m *nodeMetrics) Describe(to chan<- *prometheus.Desc) {
 	to <- storeRoundTrip
 	to <- storeErrors
 	to <- expiringCertificate
+	to <- failingPart
 }
 
 // Collect implements prometheus.Collector.
@@ -263,6 +264,9 @@ func (m *nodeMetrics) Collect(to chan<- prometheus.Metric) {
 		expires := float64(c.Expires.Unix())
 		to <- prometheus.MustNewConstMetric(expiringCertificate, prometheus.GaugeValue, expires, c.Kind, c.Name)
 	}
+	for _, part := range s.FailingParts {
+		to <- prometheus.MustNewConstMetric(failingPart, prometheus.GaugeValue, 1, part.Kind, part.Name)
+	}
 	if s.Authority != nil {
 		collectStores(to, s.Authority.Arbiter.Stores)
 	}
@@ -270,6 +274,10 @@ func (m *nodeMetrics) Collect(to chan<- prometheus.Metric) {
 
 var expiringCertificate = prometheus.NewDesc("coordd_expiring_certificate_timestamp_seconds",
 	"When a certificate in use expires, in Unix time. Only those that expire soon have a series.",
+	[]string{"kind", "name"}, nil)
+
+var failingPart = prometheus.NewDesc("coordd_failing_part",
+	"1 for each link, disk or store that keeps failing or is slow. Others have no series.",
 	[]string{"kind", "name"}, nil)
 
 var (

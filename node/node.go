@@ -131,6 +131,8 @@ func (n *Node) start(ctx context.Context) error {
 	}
 
 	n.loops.Go(n.links.run)
+	n.loops.Go(n.failing.run)
+	n.loops.Go(n.members.avoidSlowDisk)
 	n.loops.Go(n.certificates.run)
 	n.loops.Go(n.certificates.trackClients)
 	n.loops.Go(n.domains.Run)

@@ -16,6 +16,7 @@ import (
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/directory"
 	"github.com/coordd/coordd/node/internal/domains"
+	"github.com/coordd/coordd/node/internal/faults"
 	"github.com/coordd/coordd/node/internal/statesync"
 )
 
@@ -57,6 +58,7 @@ type parts struct {
 	tokens       *tokenVerifier
 	journal      *journal
 	floors       *floorKeeper
+	failing      *failureDetector
 }
 
 // newParts allocates the parts before it fills them in, because some of them refer to each other.
@@ -75,6 +77,7 @@ func newParts(e *env) parts {
 	e.gate.Total = connections
 	e.gate.LimitMemory(e.cfg.MemoryLimit)
 	e.clientCalls = arbiterqueue.New(e.ctx, ruleOf)
+	e.faults = faults.NewMonitor(e.cfg.Name, e.clock)
 	e.cpus = admission.NewCPUMonitor(e.cfg.CPUs, e.log)
 	if e.cfg.CPUs > 0 {
 		e.gate.LimitCPU(e.cpus.Available, admission.CPUUsed)
@@ -168,10 +171,12 @@ func (p *parts) connect(e *env) {
 		authority: p.authority,
 	}
 
+	p.failing = &failureDetector{env: e, dir: p.dir, local: p.local, driver: p.driver, journal: p.journal}
 	*p.reporter = reporter{
 		env: e, dir: p.dir, local: p.local, driver: p.driver, removed: p.removed, lessors: p.lessors,
 		backend: p.backend, runs: p.runs, prober: p.prober, timeOfDay: p.timeOfDay, joins: p.joinReports,
 		router: p.router, syncer: p.syncer, domains: p.domains, health: p.health, authorizer: p.authorizer,
+		failing: p.failing,
 	}
 
 	*p.health = healthChecker{

@@ -232,6 +232,8 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 		e.ArbiterRoundTrip = time.Duration(resp.GetArbiterRoundTripUs()) * time.Microsecond
 		e.ClockBase, e.AgreedClockBase = pr.baseOf(resp.GetNowUnixMs()), pr.baseOf(resp.GetAgreedUnixMs())
 		e.Settings, e.DataDirError = resp.GetSettings(), resp.GetDataDirError()
+		e.DiskDelay = time.Duration(resp.GetDiskDelayMs()) * time.Millisecond
+		e.QuorumLosses = quorumLossesOf(resp, e.LastContact.Add(-roundTrip))
 		if resp.GetAcceptingEpoch() != 0 && resp.GetLeaderId() == e.ID {
 			e.GrantingAt = e.LastContact
 		}

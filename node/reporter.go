@@ -47,6 +47,7 @@ type reporter struct {
 	runs       *runstore.Store
 	domains    *domains.Manager
 	health     *healthChecker
+	failing    *failureDetector
 	authorizer *server.Authorizer
 	building   singleflight.Group
 }
@@ -151,6 +152,7 @@ func (rp *reporter) status() Status {
 	s.State = s.role()
 	s.Members = rp.withExcluded(s.Members)
 	rp.markDuplicates(s.Members)
+	s.FailingParts = rp.failing.parts()
 	s.Unjoined = rp.joins.unjoined(s.Members)
 	return s
 }

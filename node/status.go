@@ -43,6 +43,7 @@ type Status struct {
 	FullestQuota      QuotaUse              // the one closest to its limit; zero if none is in use
 	OtherFullQuotas   []QuotaUse            // up to 15 further ones that are almost full, fullest first
 	Expiring          []ExpiringCertificate // this node's certificate or CA, and the first 16 of all members' clients
+	FailingParts      []FailingPart         // links, disks and stores that keep failing or are slow
 	Authority         *AuthorityStatus      // nil without an arbiter
 	Drills            bool                  // the node was started by coordd serve --enable-drills
 	JobState          JobStateStatus
@@ -72,6 +73,14 @@ type Member struct {
 
 	security *peerv1.Security  // as reported by the member; nil if unknown
 	settings map[string]string // likewise
+}
+
+// FailingPart is a link, disk or store that works, but keeps failing or is slow. It is reported
+// until it has been well for up to a minute, or longer while it keeps the cluster in fallback mode.
+type FailingPart struct {
+	Kind  string // "link", "disk" or "store"
+	Name  string // the members or sites of a link, the member with the disk, or the store
+	Cause string // human-readable description
 }
 
 // QuotaUse is how much of a limited resource is in use, by the clients of one policy rule or by all.
@@ -166,6 +175,11 @@ func (s Status) proto() *coorddv1.ClusterStatus {
 			CertificateRefused: m.security.GetCertificateRefused(), Settings: m.settings, DataDirError: m.DataDirError,
 			TrustedCas: m.security.GetTrustedCas(), RootCa: m.security.GetRootCa(),
 		})
+	}
+
+	for _, part := range s.FailingParts {
+		p.FailingParts = append(p.FailingParts,
+			&coorddv1.FailingPart{Kind: part.Kind, Name: part.Name, Cause: part.Cause})
 	}
 
 	for _, m := range s.Unjoined {

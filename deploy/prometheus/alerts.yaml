@@ -52,11 +52,20 @@ groups:
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddfallbackmode
 
       - alert: CoorddTakeover
-        expr: max by (coordd_cluster) (increase(coordd_authority_changes_total{reason=~"takeover|forced"}[1h])) > 0
+        expr: max by (coordd_cluster) (increase(coordd_authority_changes_total{reason=~"takeover|unstable|forced"}[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: A takeover happened in the last hour.
           runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddtakeover
+
+      - alert: CoorddPartFailing
+        expr: max by (coordd_cluster, kind, name) (max_over_time(coordd_failing_part[2m]))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.kind }} "{{ $labels.name }}" keeps failing or is slow.
+          description: If it is a link that the Raft quorum needs, the cluster stays in fallback mode until it is stable.
+          runbook_url: https://github.com/coordd/coordd/blob/main/docs/guides/runbook.md#coorddpartfailing
 
       - alert: CoorddAuthorityRenewalLate
         expr: |

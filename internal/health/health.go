@@ -25,6 +25,19 @@ const (
 	checkArbiter = "run coordd arbiter check on the member's machine"
 )
 
+// Values of FailingPart.Kind.
+const (
+	PartLink  = "link"
+	PartDisk  = "disk"
+	PartStore = "store"
+)
+
+var failingPartSteps = map[string]string{
+	PartLink:  "check that network for packet loss and congestion, and the members for pauses",
+	PartDisk:  "check whether the disk is throttled or shared, or move the member to a faster one",
+	PartStore: checkArbiter + ", and check the store's capacity and network",
+}
+
 // memberProblems lists the faults of running members. Each cause takes the members' names.
 var memberProblems = []struct {
 	applies     func(member) bool
@@ -118,6 +131,10 @@ func (v view) verdict() *coorddv1.Verdict {
 			"bring back "+strings.Join(lost.members, ", ")+" or repair the network"+orRemove)
 	}
 
+	for _, part := range v.FailingParts {
+		problems.add(part.Cause, failingPartSteps[part.Kind])
+	}
+
 	problems = slices.Concat(problems, v.joinProblems(), v.arbiterProblems(lost), v.absenceProblems(lost, orRemove))
 	if blocked := v.blockedDomains(); len(blocked) > 0 && v.granting {
 		problems.add("no delegate serves "+strings.Join(blocked, ", "),
@@ -143,7 +160,10 @@ func (v view) verdict() *coorddv1.Verdict {
 	case a.GetFailbackWait() != "":
 		problems.add("in fallback mode, and failback is postponed: "+a.FailbackWait,
 			cmp.Or(a.FailbackNextStep, checkArbiter))
-	case a.GetHolderWaitMs() > 0:
+	case v.Leader != "" && a.GetStabilityWaitMs() > 0:
+		problems.add("in fallback mode until the Raft leader has proved stable",
+			fmt.Sprintf("wait %ds or more for the automatic failback", (a.StabilityWaitMs+999)/1000))
+	case v.Leader != "" && a.GetHolderWaitMs() > 0:
 		problems.add("in fallback mode until each lease from before the takeover is renewed or expires",
 			fmt.Sprintf("wait up to %ds for the automatic failback", (a.HolderWaitMs+999)/1000))
 	case a != nil && v.mode() == authority.Fallback:

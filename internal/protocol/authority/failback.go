@@ -182,7 +182,7 @@ func (m *Machine) startFailback(now clock.Instant) Action {
 	if root.Pinned || m.leaving || !m.leadsFailback() {
 		return nil
 	}
-	if m.failbackMustWait(now) || m.HolderWait(now) > 0 {
+	if m.failbackMustWait(now) || m.failbackDeferred(now) {
 		return nil
 	}
 
@@ -228,6 +228,11 @@ func (m *Machine) failbackMustWait(now clock.Instant) bool {
 	return false
 }
 
+// failbackDeferred reports whether fallback mode is better for now. An operator may overrule that.
+func (m *Machine) failbackDeferred(now clock.Instant) bool {
+	return m.StabilityWait(now) > 0 || m.HolderWait(now) > 0
+}
+
 // HolderWait returns the longest time for which a failback will still wait for the leases from
 // before the takeover to be renewed or to expire, or 0. An import would give the lease of a dead
 // holder another TTL (V35).
@@ -237,8 +242,7 @@ func (m *Machine) HolderWait(now clock.Instant) time.Duration {
 		return 0
 	}
 
-	readyToFailBack := root.GraceDone && m.node.HasLeader
-	if !root.followsTakeover() || !readyToFailBack {
+	if !root.followsTakeover() || !root.GraceDone {
 		return 0
 	}
 
@@ -469,9 +473,10 @@ func (m *Machine) abandonImport(now clock.Instant, cause error) Action {
 	return m.write(now, forTakeover, next)
 }
 
-// RequestFailback is an operator's request to fail back soon. It ends the wait of HolderWait, and
-// shortens the backoff after a failed failback to its minimum. After such a failure and during
-// ForceRebootstrap, it also lets the next attempt take so long that leases may expire.
+// RequestFailback is an operator's request to fail back soon. It ends the waits of HolderWait and
+// StabilityWait, and shortens the backoff after a failed failback to its minimum. After such a
+// failure and during ForceRebootstrap, it also lets the next attempt take so long that leases may
+// expire.
 func (m *Machine) RequestFailback() {
 	root := &m.root
 	if root.Mode != Fallback {

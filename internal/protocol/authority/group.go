@@ -105,7 +105,7 @@ func (m *Machine) reconcileGroup(now clock.Instant) Action {
 			m.pendingGroup = leases.ID{} // no longer pending, so a replacement is joined (S60)
 		}
 		if m.groupAbandoned(now) {
-			return m.rebootstrap()
+			return m.rebootstrap(now)
 		}
 
 		return nil
@@ -118,7 +118,7 @@ func (m *Machine) reconcileGroup(now clock.Instant) Action {
 	case m.keepsPendingGroup():
 		return nil
 	case m.groupAbandoned(now):
-		return m.rebootstrap()
+		return m.rebootstrap(now)
 	}
 
 	m.changingGroup = true

@@ -88,6 +88,10 @@ type Machine struct {
 	failbackFrom clock.Instant  // when the mode last changed or a failback last failed
 	failbackSent clock.Instant  // when this node last tried to start an import
 
+	// Whether Raft is stable enough for a failback. See stability.go.
+	termFrom  clock.Instant // when the node entered its current Raft term
+	takeovers int           // in a row, each soon after the failback from the one before
+
 	// The node's Raft group. A rebootstrap replaces one that stays without a leader.
 	leaderlessSince    clock.Instant // start of the wait for a rebootstrap, or notLeaderless
 	pendingGroup       leases.ID     // formed by this node but not yet in the root register; zero if none
@@ -132,6 +136,9 @@ type NodeState struct {
 	Alive      []string  // names of the connected nodes, including this one
 	Now        time.Time // wall time, used only for the history
 
+	// QuorumLosses are the latest losses of this node and of its peers, in any order.
+	QuorumLosses []QuorumLoss
+
 	// Ceiling is the TTL ceiling (the longest TTL of any lease) that the leader wants, or 0 for no
 	// change. It may drop only when no lease with a longer TTL is held, in flight or still being
 	// accepted (W5).
@@ -166,6 +173,7 @@ func New(cfg Config) *Machine {
 
 // Next returns the actions to perform now and the latest time to call Next again.
 func (m *Machine) Next(now clock.Instant, node NodeState) (actions []Action, wake clock.Instant) {
+	m.trackTerm(now, &node)
 	m.node = node
 	m.force = m.force.unlessExpired(now)
 	m.trackLeadership(now)
@@ -221,7 +229,7 @@ func firstAction(now clock.Instant, steps ...func(clock.Instant) Action) Action 
 // wake returns when to call Next if no event arrives first. Deadlines that have passed are ignored,
 // and so are those that are 0 because they do not apply.
 func (m *Machine) wake(now clock.Instant) clock.Instant {
-	delay := m.takeoverDelay()
+	delay := m.takeoverDelay(now)
 	deadlines := append(m.leaderDeadlines(), m.nextRead, m.nextTry, m.graceEnd(), m.importDeadline(),
 		m.windowsClosed.Add(delay), m.promisedUntil.Add(delay))
 

@@ -40,7 +40,7 @@ func (m *Machine) trackLeaderless(now clock.Instant) {
 
 	// Ephemeral (diskless) members take short turns in groupAbandoned, which would otherwise all be
 	// over when an obstacle ends.
-	blocked := m.root.Ephemeral && m.rebootstrapObstacle() != ""
+	blocked := m.root.Ephemeral && m.rebootstrapObstacle(now) != ""
 
 	if partitioned || blocked {
 		m.leaderlessSince = now
@@ -88,8 +88,8 @@ func (m *Machine) rank() int {
 }
 
 // rebootstrap forms a new group, unless something prevents it.
-func (m *Machine) rebootstrap() Action {
-	if m.rebootstrapObstacle() != "" {
+func (m *Machine) rebootstrap(now clock.Instant) Action {
+	if m.rebootstrapObstacle(now) != "" {
 		return nil
 	}
 
@@ -98,7 +98,7 @@ func (m *Machine) rebootstrap() Action {
 
 // rebootstrapObstacle tells an operator why this node may not form a group, timing aside. It returns
 // "" if the node may.
-func (m *Machine) rebootstrapObstacle() string {
+func (m *Machine) rebootstrapObstacle(now clock.Instant) string {
 	// A new group is of use only for a failback, which an operator's pin forbids. It must also wait
 	// for the grace period, in which the leases from Raft mode reach the arbiter.
 	root := &m.root
@@ -129,16 +129,22 @@ func (m *Machine) rebootstrapObstacle() string {
 		return "no other member is reachable"
 	}
 
+	// While the failback waits, every node would form a group in its turn, and the old one may yet
+	// recover.
+	if m.failbackDeferred(now) {
+		return "the takeover is too recent for a failback"
+	}
+
 	return ""
 }
 
 // RebootstrapWait returns why this node has not replaced the Raft group yet. It returns "" unless
 // the cluster is in fallback mode without a leader.
-func (m *Machine) RebootstrapWait() string {
+func (m *Machine) RebootstrapWait(now clock.Instant) string {
 	if !m.leaderless() {
 		return ""
 	}
-	if reason := m.rebootstrapObstacle(); reason != "" {
+	if reason := m.rebootstrapObstacle(now); reason != "" {
 		return reason
 	}
 

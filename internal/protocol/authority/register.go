@@ -33,7 +33,7 @@ func (m *Machine) read(now clock.Instant) Action {
 	// it would delay the takeover by a round trip, so it moves to that time. If that read fails,
 	// regular polling resumes.
 	if m.known && m.mayTakeOver(now) {
-		takeoverAt := m.windowsClosed.Add(m.takeoverDelay())
+		takeoverAt := m.windowsClosed.Add(m.takeoverDelay(now))
 		pollEnd := max(due, now).Add(m.readTime)
 		needsRead := m.readStart.Before(takeoverAt)
 		if needsRead && takeoverAt.Before(pollEnd) {
@@ -170,6 +170,7 @@ func (m *Machine) checkCluster(root Root) error {
 func (m *Machine) setRoot(now clock.Instant, version arbiter.Version, root Root, data []byte) {
 	// These steps compare the new version with the old one.
 	m.trackMembership(&root)
+	m.trackTakeovers(now, &root)
 	m.trackFailback(now, &root)
 	if root.Epoch != m.root.Epoch {
 		m.epochFrom = now

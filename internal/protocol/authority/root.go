@@ -144,7 +144,7 @@ func (p Params) MinGrace() time.Duration { return time.Duration(p.MinGraceMs) * 
 
 // MaxAwaitedTTL returns the longest TTL of the leases that a failback waits for (V35). It is
 // limited because all leases depend on the arbiter meanwhile.
-func (p Params) MaxAwaitedTTL() time.Duration { return p.MinGrace() }
+func (p Params) MaxAwaitedTTL() time.Duration { return 2 * p.MinGrace() }
 
 // Owner is the leader that last wrote the root register, or the node that took over.
 type Owner struct {
@@ -179,6 +179,7 @@ type Reason string
 const (
 	Bootstrap Reason = "bootstrap" // the cluster was created
 	Takeover  Reason = "takeover"  // the leader stopped renewing its authority lease
+	Unstable  Reason = "unstable"  // a takeover, because leaders kept losing their quorum
 	Forced    Reason = "forced"    // an operator forced a takeover
 	Handover  Reason = "handover"  // the leader made a planned switch to fallback mode
 	Failback  Reason = "failback"  // the leader started to import the shards
@@ -266,9 +267,20 @@ func (r *Root) nodes() []string {
 	return names
 }
 
-// followsTakeover reports whether a takeover started the current epoch.
+// latestReason returns the reason for the last transition, or "" if there has been none.
+func (r *Root) latestReason() Reason {
+	if len(r.History) == 0 {
+		return ""
+	}
+
+	return r.History[len(r.History)-1].Reason
+}
+
+// followsTakeover reports whether an automatic takeover started the current epoch.
 func (r *Root) followsTakeover() bool {
-	return len(r.History) > 0 && r.History[len(r.History)-1].Reason == Takeover
+	reason := r.latestReason()
+
+	return reason == Takeover || reason == Unstable
 }
 
 // lastImport returns the epoch of the latest import in the history, or 0.

@@ -35,7 +35,7 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 		return nil
 	}
 
-	delay := m.takeoverDelay()
+	delay := m.takeoverDelay(now)
 
 	// windowsClosed is one authority lease plus clock drift after this node first saw the current
 	// version, and unchangedTo is the start of the latest read that still found it. Here and below,
@@ -55,6 +55,9 @@ func (m *Machine) takeOver(now clock.Instant) Action {
 
 	next := m.fallbackRoot(errors.New("the leader stopped during the import"))
 	reason := Takeover
+	if m.leavesRaft(now) {
+		reason = Unstable
+	}
 	if m.Forcing() {
 		reason = Forced
 		if m.on(rules.SurveyForced) {
@@ -122,7 +125,7 @@ func (m *Machine) leaderMayServe(now clock.Instant) bool {
 		return false
 	}
 
-	return !m.stranded(now) && !m.leaderUnstable(now)
+	return !m.leavesRaft(now) && !m.stranded(now) && !m.leaderUnstable(now)
 }
 
 // quorumLost reports whether the voters that this node reaches can neither keep a leader nor elect
@@ -153,13 +156,13 @@ func (m *Machine) leaderUnstable(now clock.Instant) bool {
 		return false
 	}
 
-	due := max(m.windowsClosed, m.promisedUntil).Add(m.takeoverDelay())
+	due := max(m.windowsClosed, m.promisedUntil).Add(m.takeoverDelay(now))
 
 	return now.Before(due.Add(m.durations.UnstablePeriod))
 }
 
 // takeoverDelay returns how much longer than T1 and T2 require a takeover waits.
-func (m *Machine) takeoverDelay() time.Duration {
+func (m *Machine) takeoverDelay(now clock.Instant) time.Duration {
 	// An ephemeral (diskless) node that is no candidate waits until the others' promises can no
 	// longer keep a window open. T2 already covers one authority lease of that. Only this delay is
 	// needed for safety (E2).
@@ -168,8 +171,9 @@ func (m *Machine) takeoverDelay() time.Duration {
 	}
 
 	// An election or an import may outlast the authority lease, and a forced takeover needs time to
-	// notice a live leader (V33). Without a quorum, there is no election to wait for.
-	urgent := m.root.Mode == Raft && m.quorumLost() && !m.Forcing()
+	// notice a live leader (V33). Without a stable quorum, no election is worth waiting for.
+	noStableQuorum := m.quorumLost() || m.leavesRaft(now)
+	urgent := m.root.Mode == Raft && noStableQuorum && !m.Forcing()
 	if urgent || !m.on(rules.TakeoverElection) {
 		return 0
 	}

@@ -114,6 +114,12 @@ func (m *Machine) maintainWindow(now clock.Instant) Action {
 		return nil
 	}
 
+	// The takeover from an unstable quorum needs the window to close, and the register to stay
+	// unchanged. The leader serves until then.
+	if m.leavesRaft(now) {
+		return nil
+	}
+
 	// A handover, the planned move to serving from the arbiter, has its own write to make. The
 	// leader only looks for a successor, in case it stalls.
 	if m.HandingOver() {

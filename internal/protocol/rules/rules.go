@@ -43,6 +43,8 @@ const (
 	BreakToken
 	// LeaderStored: an entry commits only after the leader has it on disk too (N10, S91).
 	LeaderStored
+	// TransferSlowDisk: a leader with a slow disk passes leadership to a voter with a better one (V41).
+	TransferSlowDisk
 	// TakeoverPromise: a node does not take over until its promise expires (T1).
 	TakeoverPromise
 	// TakeoverWait: a node takes over only after R was unchanged for L(1+ρ) (T2).
@@ -53,6 +55,8 @@ const (
 	TakeoverElection
 	// TakeoverQuorumLost: a node that has lost its quorum waits for no leader or election (V34).
 	TakeoverQuorumLost
+	// TakeoverFlapping: if leaders keep losing their quorum, the cluster leaves Raft mode (V38).
+	TakeoverFlapping
 	// TakeoverAnyNode: with ephemeral members, a node that is no candidate may take over (E2, V36).
 	TakeoverAnyNode
 	// TakeoverLimitWait: such a node waits until R was unchanged for the promise limit (E2, S101).
@@ -155,6 +159,10 @@ const (
 	FailbackSettles
 	// FailbackHolders: a failback waits until the installed leases are renewed or have expired (F1, V35).
 	FailbackHolders
+	// FailbackStable: after a takeover, a failback needs a leader that has lasted (F1, V39).
+	FailbackStable
+	// FailbackRelapse: that time doubles if failbacks keep ending in takeovers (F1, V40).
+	FailbackRelapse
 	// Resume: a new leader resumes its predecessor's import (section 6, V7).
 	Resume
 	// RecognizeWrite: after a lost response, a node recognizes its write by the nonce (section 6).

@@ -30,7 +30,10 @@ type Durations struct {
 	SurveyRetryDelay   time.Duration // after a failed survey, or a handover that has not finished
 	SurveyTimeout      time.Duration // for one voter's response
 
-	FailbackDelay time.Duration // from a takeover to the earliest failback (V24)
+	FailbackDelay   time.Duration // from a takeover to the earliest failback, even if an operator asks (V24)
+	StabilityMargin time.Duration // added to the TTL ceiling for the time in which two lost quorums count (V38)
+	StableLeader    time.Duration // for which a leader must last before a failback (V39)
+	RelapsePeriod   time.Duration // after a failback, in which a takeover doubles StableLeader (V40)
 
 	ForceTimeout   time.Duration // after which a request for a forced takeover expires (V4)
 	RemovalTimeout time.Duration // for the root register to record the removal of a member
@@ -76,7 +79,10 @@ func NewDurations(authorityLease, electionTimeout time.Duration) Durations {
 		SurveyRetryDelay:   scale(5 * time.Second),
 		SurveyTimeout:      scale(10 * time.Second),
 
-		FailbackDelay: scale(5 * time.Second),
+		FailbackDelay:   scale(5 * time.Second),
+		StabilityMargin: scale(30 * time.Second),
+		StableLeader:    scale(25 * time.Second),
+		RelapsePeriod:   scale(5 * time.Minute),
 
 		ForceTimeout:   scale(20 * time.Second),
 		RemovalTimeout: scale(10 * time.Second),

@@ -116,7 +116,7 @@ func (c *Counts) addAuthorityChange(before, after *authority.Root) {
 	latest := after.History[len(after.History)-1]
 
 	switch latest.Reason {
-	case authority.Takeover:
+	case authority.Takeover, authority.Unstable:
 		c.Takeovers++
 		if !after.GraceDone {
 			c.Graces++

@@ -74,6 +74,11 @@ func (n *node) state() authority.NodeState {
 		if peer.active() && s.linked(peer, n) {
 			alive.add(peer.id)
 			state.HasLeader = state.HasLeader || peer.seesLeader(n.root.Group)
+
+			for _, at := range peer.quorumLosses {
+				loss := authority.QuorumLoss{At: n.skew.at(at), Leader: peer.name}
+				state.QuorumLosses = append(state.QuorumLosses, loss)
+			}
 		}
 	}
 	state.Alive = alive.names()

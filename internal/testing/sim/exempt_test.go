@@ -37,6 +37,7 @@ var exempt = []struct{ labels, reason string }{
 	{"V27", "a stop is a crash, which is simulated; see removal_test.go in nodetest"},
 	{"V28", "connections are not simulated, and the rule only loses messages; see one_way_test.go in nodetest"},
 	{"V31", "a holder may renew at any time, and the rule only picks one; see early_renewal_test.go in nodetest"},
+	{"V41", "disk writes are not simulated, and any election is allowed; see failing_parts_test.go in nodetest"},
 	{"V10", "known and accepted costs"},
 	{"V11", "log recovery is not simulated; see TestSoleVoterWithoutWindowTakesOver in authority"},
 }

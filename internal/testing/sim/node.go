@@ -43,6 +43,8 @@ type node struct {
 	driveScheduled bool
 	unanimous      bool // it leads by the others' promises not to take over; only for Counts
 
+	quorumLosses []Time // when it stepped down as leader for lack of a majority, since its start
+
 	// lastProposal is when the latest proposal of each part reaches the log. Later ones queue
 	// behind it.
 	lastProposal [numParts]Time
@@ -80,6 +82,7 @@ func (n *node) start() {
 	n.wake = 0
 	n.driveScheduled = false
 
+	n.quorumLosses = nil
 	n.lessor = nil
 	n.lastProposal = [numParts]Time{}
 	n.fallback = newFallbackLessor(n)

@@ -30,6 +30,10 @@ type Profile struct {
 	Bump            uint32          // the leader starts a new epoch once it has used this many tokens
 	Raise           uint32          // if not 0, an operator raises the epoch by this much instead
 
+	// Damped enables the rules that keep an unstable cluster in fallback mode (V38 to V40). They only
+	// delay steps, and most runs are too short to reach many failbacks with them.
+	Damped bool
+
 	// The schedule.
 	Steps      int            // its length
 	Weights    [stepKinds]int // relative frequency of each kind of step
@@ -301,6 +305,19 @@ func sites() Profile {
 	return p
 }
 
+// flapping has many short partitions, in a run long enough for the waits that they cause.
+func flapping() Profile {
+	p := sites()
+	p.Name = "flapping"
+	p.Damped = true
+	p.Leases = []time.Duration{2 * time.Second}
+	p.Gap = 1.0 / 3
+	p.FaultTime = 0.4
+	p.Weights[Split] = 30
+	p.Weights[Isolate] = 10
+	return p
+}
+
 // domains has delegates, nodes that grant some names from memory, which crash, pause and hand over
 // while the mode changes. Their TTLs differ, as on members with different settings.
 func domains() Profile {
@@ -364,7 +381,7 @@ var profiles = func() map[string]*Profile {
 	all := map[string]*Profile{}
 	for _, p := range []Profile{
 		mixed(), leaders(), outages(), bootstraps(), partitions(), handovers(), imports(), slow(), forced(), sites(),
-		domains(), randomized(),
+		flapping(), domains(), randomized(),
 	} {
 		all[p.Name] = &p
 	}

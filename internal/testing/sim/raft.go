@@ -213,6 +213,7 @@ func (srv *server) tickLeader() {
 
 	inContact := func(voter *server) bool { return voter == srv || s.now-srv.contact[voter.id] < s.leaderLease }
 	if !srv.majority(inContact) {
+		srv.node.quorumLosses = append(srv.node.quorumLosses, s.now)
 		srv.stepDown(srv.term)
 		return
 	}

@@ -40,8 +40,15 @@ func (s *Sim) recoveryLimit() time.Duration {
 	if failback := s.root.Failback; failback != (authority.FailbackState{}) {
 		limit += authority.FailbackBackoff(failback.Failures + 1)
 	}
+
+	// The wait for a stable leader may have doubled several times.
+	if s.profile.Damped {
+		limit += longestStabilityWait
+	}
 	return limit
 }
+
+const longestStabilityWait = 400 * time.Second
 
 // heal ends the faults, and starts the nodes that are down.
 func (s *Sim) heal() {

@@ -28,6 +28,7 @@ type schedule struct {
 	spare     bool          // add a fourth node without starting it
 	four      bool          // add a fourth voter
 	ephemeral bool
+	damped    bool // see Profile.Damped
 	profile   string
 	seed      uint64 // known to break the invariant
 }
@@ -39,6 +40,15 @@ func defaultTimings(script func(*Sim)) schedule {
 }
 
 func fourVoters(script func(*Sim)) schedule { return schedule{script: script, four: true} }
+
+// damped has four voters and the default timings.
+func damped(script func(*Sim)) schedule {
+	s := defaultTimings(script)
+	s.four = true
+	s.damped = true
+
+	return s
+}
 
 func ephemeral(script func(*Sim)) schedule {
 	return schedule{script: script, spare: true, ephemeral: true}
@@ -198,6 +208,9 @@ var ruleCases = []ruleCase{
 	{"TakeoverElection", "V33", rules.TakeoverElection, "live", defaultTimings(takeoverElection), nil},
 	{"TakeoverQuorumLost", "V34", rules.TakeoverQuorumLost, "live", defaultTimings(takeoverQuorumLost), nil},
 	{"FailbackHolders", "V35", rules.FailbackHolders, "live", fourVoters(failbackHolders), nil},
+	{"TakeoverFlapping", "V38", rules.TakeoverFlapping, "live", damped(takeoverFlapping), nil},
+	{"FailbackStable", "V39", rules.FailbackStable, "live", damped(failbackStable), nil},
+	{"FailbackRelapse", "V40", rules.FailbackRelapse, "live", damped(failbackRelapse), nil},
 	{"TakeoverAnyNode", "V36", rules.TakeoverAnyNode, "live", ephemeral(allMembersReplaced), nil},
 	{"VerdictsReset", "V37", rules.VerdictsReset, "live", ephemeral(leaderBehindCutLink), nil},
 	{"Resume", "V7", rules.Resume, "live", scripted(resume), nil},
@@ -228,7 +241,14 @@ func (n *ruleCase) config(set rules.Set, seed uint64) Config {
 	p.Members = n.ephemeral
 	p.Ephemeral = n.ephemeral
 	p.ElectionTimeout = n.election
-	return Config{Seed: seed, Profile: p, Rules: set, Steps: []Step{}, Script: n.script, Length: 30 * lease}
+	p.Damped = n.damped
+
+	length := 30 * lease
+	if n.damped {
+		length = 3 * time.Minute
+	}
+
+	return Config{Seed: seed, Profile: p, Rules: set, Steps: []Step{}, Script: n.script, Length: length}
 }
 
 // Each run must break its invariant with the rule disabled, and pass with the rule enabled.

@@ -18,7 +18,7 @@ func seeds(t *testing.T) (from, to uint64) {
 	t.Helper()
 	from, to = 1, tier.Size(tier.Sample[uint64](200, 1000), 20000)
 	if race.Enabled {
-		to = 13 // enough to use every profile
+		to = 14 // enough to use every profile
 	}
 	if text := os.Getenv("COORDD_SIM_SEEDS"); text != "" {
 		if n, err := fmt.Sscanf(text, "%d-%d", &from, &to); n != 2 || from > to {
@@ -31,7 +31,7 @@ func seeds(t *testing.T) (from, to uint64) {
 func profileOf(seed uint64) *Profile {
 	rotation := [...]string{
 		"mixed", "leaders", "sites", "outages", "bootstraps", "randomized", "partitions", "handovers", "imports",
-		"slow", "randomized", "forced", "domains",
+		"slow", "randomized", "forced", "domains", "flapping",
 	}
 	return profiles[rotation[seed%uint64(len(rotation))]]
 }

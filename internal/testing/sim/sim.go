@@ -155,6 +155,10 @@ func newSim(cfg Config) *Sim {
 		s.profile.randomize(rng)
 	}
 
+	if !s.profile.Damped {
+		s.rules = s.rules.Without(rules.TakeoverFlapping, rules.FailbackStable)
+	}
+
 	s.lease = pick(rng, s.profile.Leases)
 	s.heartbeat = s.lease / 10
 	s.rebootstrapAfter = 2 * s.lease

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/coordd/coordd/internal/identity"
+	"github.com/coordd/coordd/internal/protocol/authority"
 	peerv1 "github.com/coordd/coordd/internal/rpc/api/coordd/peer/v1"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
@@ -79,6 +80,9 @@ type Peer struct {
 	RuleClients  map[uint64]uint32    // likewise
 
 	RequestedDomains, UsedDomains []string // likewise
+
+	DiskDelay    time.Duration          // as reported by the peer; see faults.Monitor
+	QuorumLosses []authority.QuorumLoss // likewise; read-only
 }
 
 // New returns an empty Directory.
@@ -269,6 +273,18 @@ func (d *Directory) LiveNames(own string, group leases.ID) (names []string, hasL
 	}
 	slices.Sort(names)
 	return slices.Compact(names), hasLeader
+}
+
+// QuorumLosses returns the losses that the peers have reported, even those that are now unreachable.
+func (d *Directory) QuorumLosses() (losses []authority.QuorumLoss) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	for _, e := range d.entries {
+		losses = append(losses, e.QuorumLosses...)
+	}
+
+	return losses
 }
 
 // Members returns the entries in the form that is persisted and sent to peers.

@@ -20,7 +20,7 @@ import (
 	"github.com/coordd/coordd/node/internal/disk/stall"
 )
 
-// Config configures a Group. All fields except Bootstrap and Rules are required.
+// Config configures a Group. All fields except Bootstrap, Observer and Rules are required.
 type Config struct {
 	ServerID        string
 	Bootstrap       bool // initialize an empty log with this server as the only voter
@@ -32,6 +32,7 @@ type Config struct {
 	Log             *slog.Logger
 	Fail            func(error)                     // called after a fatal disk error
 	Configure       func(*raft.Config) *raft.Config // test hook
+	Observer        Observer
 	Rules           rules.Set
 }
 
@@ -69,9 +70,13 @@ const (
 
 // Start starts Raft. The caller must call Close and then CloseConns.
 func Start(ctx context.Context, cfg Config) (*Group, error) {
+	if cfg.Observer == nil {
+		cfg.Observer = noObserver{}
+	}
+
 	g := &Group{cfg: cfg, changed: make(chan struct{}), streams: newStreamLayer(ctx, cfg), segments: newSegmenter()}
 	g.watchdog = stall.New(cfg.Storage.Logs, cfg.Storage.Stable, 2*cfg.ElectionTimeout, cfg.Fail)
-	g.log = &overlappedLog{LogStore: g.watchdog.Logs(), needsFollower: g.needsFollower}
+	g.log = &overlappedLog{LogStore: timedLog{g.watchdog.Logs(), cfg.Observer}, needsFollower: g.needsFollower}
 	logs, err := g.logStore()
 	if err != nil {
 		return nil, errors.Join(err, g.closeStorage())
@@ -147,7 +152,7 @@ func (g *Group) raftConfig(notify chan<- bool) *raft.Config {
 	c.ElectionTimeout = g.cfg.ElectionTimeout
 	// The library needs up to three of these to notice a crash, and an election needs a majority to have noticed.
 	c.HeartbeatTimeout = g.cfg.ElectionTimeout / 2
-	c.LeaderLeaseTimeout = g.cfg.ElectionTimeout / 2
+	c.LeaderLeaseTimeout = g.leaderLease()
 	c.CommitTimeout = min(50*time.Millisecond, g.cfg.ElectionTimeout/10)
 	c.SnapshotInterval = snapshotInterval
 	c.SnapshotThreshold = snapshotThreshold
@@ -173,9 +178,16 @@ func (g *Group) bootstrapLog(logs raft.LogStore) error {
 
 // watchLeadership consumes Raft's notifications so that Raft never blocks on them.
 func (g *Group) watchLeadership(notify <-chan bool) {
+	var elected time.Time
 	for {
 		select {
-		case <-notify:
+		case leading := <-notify:
+			if leading {
+				elected = time.Now()
+			} else {
+				g.reportQuorumLoss(elected)
+			}
+
 			g.mu.Lock()
 			close(g.changed)
 			g.changed = make(chan struct{})

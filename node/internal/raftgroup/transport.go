@@ -12,6 +12,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/node/internal/await"
 )
 
@@ -54,6 +55,8 @@ type peer struct {
 	idle      *appendConn // may be nil
 	down      bool        // the latest heartbeat failed
 	redialing bool        // AppendEntries waits for a connection
+	responded time.Time   // to the latest successful heartbeat
+	stalled   bool        // a heartbeat has been held up since then
 
 	// The minimum of the latest heartbeats' round trips excludes dialing and scheduling delays.
 	samples [32]time.Duration
@@ -258,14 +261,50 @@ func (t *transport) heartbeat(
 ) error {
 	sent := time.Now()
 	err := t.NetworkTransport.AppendEntries(id, target, req, resp)
-	t.update(id, func(p *peer) {
-		p.down = err != nil
-		if !p.down {
-			p.samples[p.count%len(p.samples)] = time.Since(sent)
-			p.count++
-		}
-	})
+	took := time.Since(sent)
+
+	g := t.group.Load()
+	stalled := g != nil && took > max(g.leaderLease(), minStall)
+
+	var recovered bool
+	t.update(id, func(p *peer) { recovered = p.recordHeartbeat(took, stalled, err) })
+	if recovered {
+		g.cfg.Observer.LinkRecovered(identity.NameOf(string(id)))
+	}
+
 	return err
+}
+
+// recordHeartbeat reports whether the heartbeat has ended a stall. A peer that restarts refuses
+// connections at once, which is no stall.
+func (p *peer) recordHeartbeat(took time.Duration, stalled bool, err error) (recovered bool) {
+	p.down = err != nil
+	p.stalled = p.stalled || stalled
+	if p.down {
+		return false
+	}
+
+	p.samples[p.count%len(p.samples)] = took
+	p.count++
+	p.responded = time.Now()
+
+	recovered = p.stalled
+	p.stalled = false
+
+	return recovered
+}
+
+// silence returns the time since a peer last responded to a heartbeat.
+func (t *transport) silence(id raft.ServerID) time.Duration {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	var responded time.Time
+	if p := t.peers[id]; p != nil {
+		responded = p.responded
+	}
+
+	return time.Since(responded)
 }
 
 // distance returns the round trip to a distant peer, and 0 for any other.

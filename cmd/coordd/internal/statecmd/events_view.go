@@ -173,6 +173,8 @@ func (v EventView) describe() string {
 	case node.EventAuthority:
 		return fmt.Sprintf("mode %s in epoch %d: %s by %s", cli.Printable(n.Mode), n.Epoch, cli.Printable(n.Reason),
 			cli.Printable(n.By))
+	case node.EventFailing:
+		return cli.Printable(n.Reason)
 	case node.EventJob:
 		c := n.Control
 		text := fmt.Sprintf("job %s %s by %s from %s", c.Action, cmp.Or(c.Job, "(all jobs)"),

@@ -4627,6 +4627,7 @@ type ClusterStatus struct {
 	// This node's certificate or CA, and those of up to 16 clients of any member. A caller that may not
 	// read all names sees no other client.
 	ExpiringCertificates []*ExpiringCertificate `protobuf:"bytes,31,rep,name=expiring_certificates,json=expiringCertificates,proto3" json:"expiring_certificates,omitempty"`
+	FailingParts         []*FailingPart         `protobuf:"bytes,32,rep,name=failing_parts,json=failingParts,proto3" json:"failing_parts,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -4829,6 +4830,74 @@ func (x *ClusterStatus) GetExpiringCertificates() []*ExpiringCertificate {
 	return nil
 }
 
+func (x *ClusterStatus) GetFailingParts() []*FailingPart {
+	if x != nil {
+		return x.FailingParts
+	}
+	return nil
+}
+
+// FailingPart is a link, disk or store that works, but keeps failing or is slow.
+type FailingPart struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`   // link, disk or store
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`   // the members or sites of a link, the member with the disk, or the store
+	Cause         string                 `protobuf:"bytes,3,opt,name=cause,proto3" json:"cause,omitempty"` // human-readable description
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailingPart) Reset() {
+	*x = FailingPart{}
+	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailingPart) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailingPart) ProtoMessage() {}
+
+func (x *FailingPart) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailingPart.ProtoReflect.Descriptor instead.
+func (*FailingPart) Descriptor() ([]byte, []int) {
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{64}
+}
+
+func (x *FailingPart) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *FailingPart) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *FailingPart) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
 // ExpiringCertificate is in use, and has expired or will within 30 days and a quarter of its lifetime.
 type ExpiringCertificate struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4842,7 +4911,7 @@ type ExpiringCertificate struct {
 
 func (x *ExpiringCertificate) Reset() {
 	*x = ExpiringCertificate{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4854,7 +4923,7 @@ func (x *ExpiringCertificate) String() string {
 func (*ExpiringCertificate) ProtoMessage() {}
 
 func (x *ExpiringCertificate) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[64]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4867,7 +4936,7 @@ func (x *ExpiringCertificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpiringCertificate.ProtoReflect.Descriptor instead.
 func (*ExpiringCertificate) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{64}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ExpiringCertificate) GetKind() string {
@@ -4912,7 +4981,7 @@ type QuotaUse struct {
 
 func (x *QuotaUse) Reset() {
 	*x = QuotaUse{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4924,7 +4993,7 @@ func (x *QuotaUse) String() string {
 func (*QuotaUse) ProtoMessage() {}
 
 func (x *QuotaUse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[65]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4937,7 +5006,7 @@ func (x *QuotaUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaUse.ProtoReflect.Descriptor instead.
 func (*QuotaUse) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{65}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *QuotaUse) GetRule() string {
@@ -4990,7 +5059,7 @@ type Domain struct {
 
 func (x *Domain) Reset() {
 	*x = Domain{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5002,7 +5071,7 @@ func (x *Domain) String() string {
 func (*Domain) ProtoMessage() {}
 
 func (x *Domain) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[66]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5015,7 +5084,7 @@ func (x *Domain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Domain.ProtoReflect.Descriptor instead.
 func (*Domain) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{66}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *Domain) GetName() string {
@@ -5080,7 +5149,7 @@ type JobState struct {
 
 func (x *JobState) Reset() {
 	*x = JobState{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5092,7 +5161,7 @@ func (x *JobState) String() string {
 func (*JobState) ProtoMessage() {}
 
 func (x *JobState) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[67]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5105,7 +5174,7 @@ func (x *JobState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobState.ProtoReflect.Descriptor instead.
 func (*JobState) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{67}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *JobState) GetCheckpoints() uint64 {
@@ -5217,13 +5286,14 @@ type Authority struct {
 	HolderWaitMs       uint32                 `protobuf:"varint,46,opt,name=holder_wait_ms,json=holderWaitMs,proto3" json:"holder_wait_ms,omitempty"`            // how much longer the failback may wait for leases to be renewed or expire
 	Ephemeral          bool                   `protobuf:"varint,47,opt,name=ephemeral,proto3" json:"ephemeral,omitempty"`                                        // members join and leave without an operator
 	CandidatesDead     bool                   `protobuf:"varint,48,opt,name=candidates_dead,json=candidatesDead,proto3" json:"candidates_dead,omitempty"`        // no takeover candidate responds or is alive at the arbiter
+	StabilityWaitMs    uint32                 `protobuf:"varint,49,opt,name=stability_wait_ms,json=stabilityWaitMs,proto3" json:"stability_wait_ms,omitempty"`   // how much longer the failback waits for a stable Raft leader
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Authority) Reset() {
 	*x = Authority{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5235,7 +5305,7 @@ func (x *Authority) String() string {
 func (*Authority) ProtoMessage() {}
 
 func (x *Authority) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[68]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5248,7 +5318,7 @@ func (x *Authority) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Authority.ProtoReflect.Descriptor instead.
 func (*Authority) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{68}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *Authority) GetMode() string {
@@ -5454,6 +5524,13 @@ func (x *Authority) GetCandidatesDead() bool {
 	return false
 }
 
+func (x *Authority) GetStabilityWaitMs() uint32 {
+	if x != nil {
+		return x.StabilityWaitMs
+	}
+	return 0
+}
+
 // ArbiterHealth describes the arbiter, or one of its stores.
 type ArbiterHealth struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -5473,7 +5550,7 @@ type ArbiterHealth struct {
 
 func (x *ArbiterHealth) Reset() {
 	*x = ArbiterHealth{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5485,7 +5562,7 @@ func (x *ArbiterHealth) String() string {
 func (*ArbiterHealth) ProtoMessage() {}
 
 func (x *ArbiterHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[69]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5498,7 +5575,7 @@ func (x *ArbiterHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArbiterHealth.ProtoReflect.Descriptor instead.
 func (*ArbiterHealth) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{69}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ArbiterHealth) GetStore() string {
@@ -5583,7 +5660,7 @@ type Shards struct {
 
 func (x *Shards) Reset() {
 	*x = Shards{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5595,7 +5672,7 @@ func (x *Shards) String() string {
 func (*Shards) ProtoMessage() {}
 
 func (x *Shards) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[70]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5608,7 +5685,7 @@ func (x *Shards) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shards.ProtoReflect.Descriptor instead.
 func (*Shards) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{70}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *Shards) GetCount() uint32 {
@@ -5653,7 +5730,7 @@ type AuthorityChange struct {
 
 func (x *AuthorityChange) Reset() {
 	*x = AuthorityChange{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[71]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5665,7 +5742,7 @@ func (x *AuthorityChange) String() string {
 func (*AuthorityChange) ProtoMessage() {}
 
 func (x *AuthorityChange) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[71]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5678,7 +5755,7 @@ func (x *AuthorityChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuthorityChange.ProtoReflect.Descriptor instead.
 func (*AuthorityChange) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{71}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *AuthorityChange) GetEpoch() uint32 {
@@ -5755,7 +5832,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[72]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5767,7 +5844,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[72]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5780,7 +5857,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{72}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *Member) GetName() string {
@@ -6019,7 +6096,7 @@ type LeaseStatus struct {
 
 func (x *LeaseStatus) Reset() {
 	*x = LeaseStatus{}
-	mi := &file_coordd_v1_coordd_proto_msgTypes[73]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6031,7 +6108,7 @@ func (x *LeaseStatus) String() string {
 func (*LeaseStatus) ProtoMessage() {}
 
 func (x *LeaseStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_v1_coordd_proto_msgTypes[73]
+	mi := &file_coordd_v1_coordd_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6044,7 +6121,7 @@ func (x *LeaseStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseStatus.ProtoReflect.Descriptor instead.
 func (*LeaseStatus) Descriptor() ([]byte, []int) {
-	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{73}
+	return file_coordd_v1_coordd_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *LeaseStatus) GetName() string {
@@ -6443,7 +6520,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x04hint\x18\x05 \x01(\tR\x04hint\"<\n" +
 	"\aProblem\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x1b\n" +
-	"\tnext_step\x18\x02 \x01(\tR\bnextStep\"\xa2\a\n" +
+	"\tnext_step\x18\x02 \x01(\tR\bnextStep\"\xdf\a\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
@@ -6470,8 +6547,13 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x11other_full_quotas\x18\x15 \x03(\v2\x13.coordd.v1.QuotaUseR\x0fotherFullQuotas\x12-\n" +
 	"\bunjoined\x18\x16 \x03(\v2\x11.coordd.v1.MemberR\bunjoined\x12#\n" +
 	"\rfeature_level\x18\x1e \x01(\rR\ffeatureLevel\x12S\n" +
-	"\x15expiring_certificates\x18\x1f \x03(\v2\x1e.coordd.v1.ExpiringCertificateR\x14expiringCertificatesB\x10\n" +
-	"\x0e_fullest_quota\"{\n" +
+	"\x15expiring_certificates\x18\x1f \x03(\v2\x1e.coordd.v1.ExpiringCertificateR\x14expiringCertificates\x12;\n" +
+	"\rfailing_parts\x18  \x03(\v2\x16.coordd.v1.FailingPartR\ffailingPartsB\x10\n" +
+	"\x0e_fullest_quota\"K\n" +
+	"\vFailingPart\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
+	"\x05cause\x18\x03 \x01(\tR\x05cause\"{\n" +
 	"\x13ExpiringCertificate\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -6504,7 +6586,7 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	" \x01(\x04R\n" +
 	"topicBytes\x12*\n" +
 	"\x0egossip_members\x18\v \x01(\rH\x00R\rgossipMembers\x88\x01\x01B\x11\n" +
-	"\x0f_gossip_members\"\x97\b\n" +
+	"\x0f_gossip_members\"\xc3\b\n" +
 	"\tAuthority\x12\x12\n" +
 	"\x04mode\x18\x01 \x01(\tR\x04mode\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x1d\n" +
@@ -6540,7 +6622,8 @@ const file_coordd_v1_coordd_proto_rawDesc = "" +
 	"\x0eany_arbiter_id\x18\x14 \x01(\bR\fanyArbiterId\x12$\n" +
 	"\x0eholder_wait_ms\x18. \x01(\rR\fholderWaitMs\x12\x1c\n" +
 	"\tephemeral\x18/ \x01(\bR\tephemeral\x12'\n" +
-	"\x0fcandidates_dead\x180 \x01(\bR\x0ecandidatesDead\"\xac\x02\n" +
+	"\x0fcandidates_dead\x180 \x01(\bR\x0ecandidatesDead\x12*\n" +
+	"\x11stability_wait_ms\x181 \x01(\rR\x0fstabilityWaitMs\"\xac\x02\n" +
 	"\rArbiterHealth\x12\x14\n" +
 	"\x05store\x18\x01 \x01(\tR\x05store\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\"\n" +
@@ -6701,7 +6784,7 @@ func file_coordd_v1_coordd_proto_rawDescGZIP() []byte {
 }
 
 var file_coordd_v1_coordd_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
+var file_coordd_v1_coordd_proto_msgTypes = make([]protoimpl.MessageInfo, 76)
 var file_coordd_v1_coordd_proto_goTypes = []any{
 	(TokenState)(0),             // 0: coordd.v1.TokenState
 	(ChangeKind)(0),             // 1: coordd.v1.ChangeKind
@@ -6771,23 +6854,24 @@ var file_coordd_v1_coordd_proto_goTypes = []any{
 	(*Survival)(nil),            // 65: coordd.v1.Survival
 	(*Problem)(nil),             // 66: coordd.v1.Problem
 	(*ClusterStatus)(nil),       // 67: coordd.v1.ClusterStatus
-	(*ExpiringCertificate)(nil), // 68: coordd.v1.ExpiringCertificate
-	(*QuotaUse)(nil),            // 69: coordd.v1.QuotaUse
-	(*Domain)(nil),              // 70: coordd.v1.Domain
-	(*JobState)(nil),            // 71: coordd.v1.JobState
-	(*Authority)(nil),           // 72: coordd.v1.Authority
-	(*ArbiterHealth)(nil),       // 73: coordd.v1.ArbiterHealth
-	(*Shards)(nil),              // 74: coordd.v1.Shards
-	(*AuthorityChange)(nil),     // 75: coordd.v1.AuthorityChange
-	(*Member)(nil),              // 76: coordd.v1.Member
-	(*LeaseStatus)(nil),         // 77: coordd.v1.LeaseStatus
-	nil,                         // 78: coordd.v1.Member.SettingsEntry
+	(*FailingPart)(nil),         // 68: coordd.v1.FailingPart
+	(*ExpiringCertificate)(nil), // 69: coordd.v1.ExpiringCertificate
+	(*QuotaUse)(nil),            // 70: coordd.v1.QuotaUse
+	(*Domain)(nil),              // 71: coordd.v1.Domain
+	(*JobState)(nil),            // 72: coordd.v1.JobState
+	(*Authority)(nil),           // 73: coordd.v1.Authority
+	(*ArbiterHealth)(nil),       // 74: coordd.v1.ArbiterHealth
+	(*Shards)(nil),              // 75: coordd.v1.Shards
+	(*AuthorityChange)(nil),     // 76: coordd.v1.AuthorityChange
+	(*Member)(nil),              // 77: coordd.v1.Member
+	(*LeaseStatus)(nil),         // 78: coordd.v1.LeaseStatus
+	nil,                         // 79: coordd.v1.Member.SettingsEntry
 }
 var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	34, // 0: coordd.v1.AcquireRequest.owner:type_name -> coordd.v1.Owner
 	34, // 1: coordd.v1.ReclaimRequest.owner:type_name -> coordd.v1.Owner
-	77, // 2: coordd.v1.GetResponse.lease:type_name -> coordd.v1.LeaseStatus
-	77, // 3: coordd.v1.ListResponse.leases:type_name -> coordd.v1.LeaseStatus
+	78, // 2: coordd.v1.GetResponse.lease:type_name -> coordd.v1.LeaseStatus
+	78, // 3: coordd.v1.ListResponse.leases:type_name -> coordd.v1.LeaseStatus
 	22, // 4: coordd.v1.QueueResponse.waiters:type_name -> coordd.v1.Waiter
 	34, // 5: coordd.v1.Waiter.owner:type_name -> coordd.v1.Owner
 	0,  // 6: coordd.v1.CheckResponse.token_state:type_name -> coordd.v1.TokenState
@@ -6843,56 +6927,57 @@ var file_coordd_v1_coordd_proto_depIdxs = []int32{
 	61, // 56: coordd.v1.Missed.oldest:type_name -> coordd.v1.Position
 	61, // 57: coordd.v1.Missed.newest:type_name -> coordd.v1.Position
 	67, // 58: coordd.v1.StatusResponse.cluster:type_name -> coordd.v1.ClusterStatus
-	77, // 59: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
+	78, // 59: coordd.v1.StatusResponse.lease:type_name -> coordd.v1.LeaseStatus
 	64, // 60: coordd.v1.StatusResponse.verdict:type_name -> coordd.v1.Verdict
 	66, // 61: coordd.v1.Verdict.problems:type_name -> coordd.v1.Problem
 	65, // 62: coordd.v1.Verdict.survival:type_name -> coordd.v1.Survival
-	76, // 63: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
-	72, // 64: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
-	71, // 65: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
-	70, // 66: coordd.v1.ClusterStatus.domains:type_name -> coordd.v1.Domain
-	69, // 67: coordd.v1.ClusterStatus.fullest_quota:type_name -> coordd.v1.QuotaUse
-	69, // 68: coordd.v1.ClusterStatus.other_full_quotas:type_name -> coordd.v1.QuotaUse
-	76, // 69: coordd.v1.ClusterStatus.unjoined:type_name -> coordd.v1.Member
-	68, // 70: coordd.v1.ClusterStatus.expiring_certificates:type_name -> coordd.v1.ExpiringCertificate
-	73, // 71: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
-	74, // 72: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
-	75, // 73: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
-	73, // 74: coordd.v1.ArbiterHealth.stores:type_name -> coordd.v1.ArbiterHealth
-	78, // 75: coordd.v1.Member.settings:type_name -> coordd.v1.Member.SettingsEntry
-	34, // 76: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
-	53, // 77: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
-	28, // 78: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
-	62, // 79: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
-	4,  // 80: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
-	6,  // 81: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
-	8,  // 82: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
-	12, // 83: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
-	10, // 84: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
-	14, // 85: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
-	16, // 86: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
-	18, // 87: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
-	20, // 88: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
-	23, // 89: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
-	25, // 90: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
-	29, // 91: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
-	63, // 92: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
-	5,  // 93: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
-	7,  // 94: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
-	9,  // 95: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
-	13, // 96: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
-	11, // 97: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
-	15, // 98: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
-	17, // 99: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
-	19, // 100: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
-	21, // 101: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
-	24, // 102: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
-	26, // 103: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
-	91, // [91:104] is the sub-list for method output_type
-	78, // [78:91] is the sub-list for method input_type
-	78, // [78:78] is the sub-list for extension type_name
-	78, // [78:78] is the sub-list for extension extendee
-	0,  // [0:78] is the sub-list for field type_name
+	77, // 63: coordd.v1.ClusterStatus.members:type_name -> coordd.v1.Member
+	73, // 64: coordd.v1.ClusterStatus.authority:type_name -> coordd.v1.Authority
+	72, // 65: coordd.v1.ClusterStatus.job_state:type_name -> coordd.v1.JobState
+	71, // 66: coordd.v1.ClusterStatus.domains:type_name -> coordd.v1.Domain
+	70, // 67: coordd.v1.ClusterStatus.fullest_quota:type_name -> coordd.v1.QuotaUse
+	70, // 68: coordd.v1.ClusterStatus.other_full_quotas:type_name -> coordd.v1.QuotaUse
+	77, // 69: coordd.v1.ClusterStatus.unjoined:type_name -> coordd.v1.Member
+	69, // 70: coordd.v1.ClusterStatus.expiring_certificates:type_name -> coordd.v1.ExpiringCertificate
+	68, // 71: coordd.v1.ClusterStatus.failing_parts:type_name -> coordd.v1.FailingPart
+	74, // 72: coordd.v1.Authority.arbiter:type_name -> coordd.v1.ArbiterHealth
+	75, // 73: coordd.v1.Authority.shards:type_name -> coordd.v1.Shards
+	76, // 74: coordd.v1.Authority.history:type_name -> coordd.v1.AuthorityChange
+	74, // 75: coordd.v1.ArbiterHealth.stores:type_name -> coordd.v1.ArbiterHealth
+	79, // 76: coordd.v1.Member.settings:type_name -> coordd.v1.Member.SettingsEntry
+	34, // 77: coordd.v1.LeaseStatus.owner:type_name -> coordd.v1.Owner
+	53, // 78: coordd.v1.LeaseStatus.last:type_name -> coordd.v1.NotHeld
+	28, // 79: coordd.v1.Coordd.Session:input_type -> coordd.v1.SessionRequest
+	62, // 80: coordd.v1.Coordd.Status:input_type -> coordd.v1.StatusRequest
+	4,  // 81: coordd.v1.Coordd.Acquire:input_type -> coordd.v1.AcquireRequest
+	6,  // 82: coordd.v1.Coordd.Withdraw:input_type -> coordd.v1.WithdrawRequest
+	8,  // 83: coordd.v1.Coordd.Renew:input_type -> coordd.v1.RenewRequest
+	12, // 84: coordd.v1.Coordd.Release:input_type -> coordd.v1.ReleaseRequest
+	10, // 85: coordd.v1.Coordd.Reclaim:input_type -> coordd.v1.ReclaimRequest
+	14, // 86: coordd.v1.Coordd.Transfer:input_type -> coordd.v1.TransferRequest
+	16, // 87: coordd.v1.Coordd.Get:input_type -> coordd.v1.GetRequest
+	18, // 88: coordd.v1.Coordd.List:input_type -> coordd.v1.ListRequest
+	20, // 89: coordd.v1.Coordd.Queue:input_type -> coordd.v1.QueueRequest
+	23, // 90: coordd.v1.Coordd.Check:input_type -> coordd.v1.CheckRequest
+	25, // 91: coordd.v1.Coordd.Watch:input_type -> coordd.v1.WatchRequest
+	29, // 92: coordd.v1.Coordd.Session:output_type -> coordd.v1.SessionResponse
+	63, // 93: coordd.v1.Coordd.Status:output_type -> coordd.v1.StatusResponse
+	5,  // 94: coordd.v1.Coordd.Acquire:output_type -> coordd.v1.AcquireResponse
+	7,  // 95: coordd.v1.Coordd.Withdraw:output_type -> coordd.v1.WithdrawResponse
+	9,  // 96: coordd.v1.Coordd.Renew:output_type -> coordd.v1.RenewResponse
+	13, // 97: coordd.v1.Coordd.Release:output_type -> coordd.v1.ReleaseResponse
+	11, // 98: coordd.v1.Coordd.Reclaim:output_type -> coordd.v1.ReclaimResponse
+	15, // 99: coordd.v1.Coordd.Transfer:output_type -> coordd.v1.TransferResponse
+	17, // 100: coordd.v1.Coordd.Get:output_type -> coordd.v1.GetResponse
+	19, // 101: coordd.v1.Coordd.List:output_type -> coordd.v1.ListResponse
+	21, // 102: coordd.v1.Coordd.Queue:output_type -> coordd.v1.QueueResponse
+	24, // 103: coordd.v1.Coordd.Check:output_type -> coordd.v1.CheckResponse
+	26, // 104: coordd.v1.Coordd.Watch:output_type -> coordd.v1.WatchResponse
+	92, // [92:105] is the sub-list for method output_type
+	79, // [79:92] is the sub-list for method input_type
+	79, // [79:79] is the sub-list for extension type_name
+	79, // [79:79] is the sub-list for extension extendee
+	0,  // [0:79] is the sub-list for field type_name
 }
 
 func init() { file_coordd_v1_coordd_proto_init() }
@@ -6929,14 +7014,14 @@ func file_coordd_v1_coordd_proto_init() {
 		(*Status_Ceiling)(nil),
 	}
 	file_coordd_v1_coordd_proto_msgTypes[63].OneofWrappers = []any{}
-	file_coordd_v1_coordd_proto_msgTypes[67].OneofWrappers = []any{}
+	file_coordd_v1_coordd_proto_msgTypes[68].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_v1_coordd_proto_rawDesc), len(file_coordd_v1_coordd_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   75,
+			NumMessages:   76,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

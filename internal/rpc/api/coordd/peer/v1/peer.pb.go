@@ -1597,6 +1597,8 @@ type HelloResponse struct {
 	RuleClients        map[uint64]uint32      `protobuf:"bytes,33,rep,name=rule_clients,json=ruleClients,proto3" json:"rule_clients,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // divides clients by a hash of their policy rule
 	RequestedDomains   []string               `protobuf:"bytes,34,rep,name=requested_domains,json=requestedDomains,proto3" json:"requested_domains,omitempty"`                                                               // that the node's application asks to serve; sorted
 	UsedDomains        []string               `protobuf:"bytes,35,rep,name=used_domains,json=usedDomains,proto3" json:"used_domains,omitempty"`                                                                              // in which clients in the node's process have sessions; sorted
+	DiskDelayMs        uint32                 `protobuf:"varint,36,opt,name=disk_delay_ms,json=diskDelayMs,proto3" json:"disk_delay_ms,omitempty"`                                                                           // the time that slow writes to the node's log have cost in the last minute
+	QuorumLosses       []*QuorumLoss          `protobuf:"bytes,37,rep,name=quorum_losses,json=quorumLosses,proto3" json:"quorum_losses,omitempty"`                                                                           // the node's latest, oldest first
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1848,6 +1850,73 @@ func (x *HelloResponse) GetUsedDomains() []string {
 	return nil
 }
 
+func (x *HelloResponse) GetDiskDelayMs() uint32 {
+	if x != nil {
+		return x.DiskDelayMs
+	}
+	return 0
+}
+
+func (x *HelloResponse) GetQuorumLosses() []*QuorumLoss {
+	if x != nil {
+		return x.QuorumLosses
+	}
+	return nil
+}
+
+// QuorumLoss says that a node stopped leading because most voters did not respond to it.
+type QuorumLoss struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	AgeMs         uint64                 `protobuf:"varint,1,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"` // how long ago
+	Silent        []string               `protobuf:"bytes,2,rep,name=silent,proto3" json:"silent,omitempty"`             // the names of those voters
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QuorumLoss) Reset() {
+	*x = QuorumLoss{}
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QuorumLoss) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QuorumLoss) ProtoMessage() {}
+
+func (x *QuorumLoss) ProtoReflect() protoreflect.Message {
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QuorumLoss.ProtoReflect.Descriptor instead.
+func (*QuorumLoss) Descriptor() ([]byte, []int) {
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *QuorumLoss) GetAgeMs() uint64 {
+	if x != nil {
+		return x.AgeMs
+	}
+	return 0
+}
+
+func (x *QuorumLoss) GetSilent() []string {
+	if x != nil {
+		return x.Silent
+	}
+	return nil
+}
+
 // Security has the fields of coordd.v1.Member with the same names.
 type Security struct {
 	state                    protoimpl.MessageState `protogen:"open.v1"`
@@ -1865,7 +1934,7 @@ type Security struct {
 
 func (x *Security) Reset() {
 	*x = Security{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1877,7 +1946,7 @@ func (x *Security) String() string {
 func (*Security) ProtoMessage() {}
 
 func (x *Security) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[22]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1890,7 +1959,7 @@ func (x *Security) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Security.ProtoReflect.Descriptor instead.
 func (*Security) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Security) GetCertificateExpiresUnixMs() int64 {
@@ -1966,7 +2035,7 @@ type ClientCertificate struct {
 
 func (x *ClientCertificate) Reset() {
 	*x = ClientCertificate{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1978,7 +2047,7 @@ func (x *ClientCertificate) String() string {
 func (*ClientCertificate) ProtoMessage() {}
 
 func (x *ClientCertificate) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[23]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1991,7 +2060,7 @@ func (x *ClientCertificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientCertificate.ProtoReflect.Descriptor instead.
 func (*ClientCertificate) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ClientCertificate) GetName() string {
@@ -2061,7 +2130,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2073,7 +2142,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[24]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2086,7 +2155,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *JoinRequest) GetSelf() *Node {
@@ -2120,7 +2189,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2132,7 +2201,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[25]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2145,7 +2214,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *JoinResponse) GetCluster() []byte {
@@ -2174,7 +2243,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2186,7 +2255,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[26]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2199,7 +2268,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ConfirmRequest) GetCluster() []byte {
@@ -2241,7 +2310,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2253,7 +2322,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[27]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2266,7 +2335,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_coordd_peer_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ConfirmResponse) GetConfirmed() bool {
@@ -2300,7 +2369,7 @@ type ForwardRenewalsRequest_Renewal struct {
 
 func (x *ForwardRenewalsRequest_Renewal) Reset() {
 	*x = ForwardRenewalsRequest_Renewal{}
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[29]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2312,7 +2381,7 @@ func (x *ForwardRenewalsRequest_Renewal) String() string {
 func (*ForwardRenewalsRequest_Renewal) ProtoMessage() {}
 
 func (x *ForwardRenewalsRequest_Renewal) ProtoReflect() protoreflect.Message {
-	mi := &file_coordd_peer_v1_peer_proto_msgTypes[29]
+	mi := &file_coordd_peer_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2478,8 +2547,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xee\n" +
-	"\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xd3\v\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -2516,13 +2584,19 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0edata_dir_error\x18  \x01(\tR\fdataDirError\x12Q\n" +
 	"\frule_clients\x18! \x03(\v2..coordd.peer.v1.HelloResponse.RuleClientsEntryR\vruleClients\x12+\n" +
 	"\x11requested_domains\x18\" \x03(\tR\x10requestedDomains\x12!\n" +
-	"\fused_domains\x18# \x03(\tR\vusedDomains\x1a;\n" +
+	"\fused_domains\x18# \x03(\tR\vusedDomains\x12\"\n" +
+	"\rdisk_delay_ms\x18$ \x01(\rR\vdiskDelayMs\x12?\n" +
+	"\rquorum_losses\x18% \x03(\v2\x1a.coordd.peer.v1.QuorumLossR\fquorumLosses\x1a;\n" +
 	"\rSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a>\n" +
 	"\x10RuleClientsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01J\x04\b\x04\x10\x05J\x04\b\x05\x10\x06J\x04\b\x1b\x10\x1c\"\xf8\x02\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01J\x04\b\x04\x10\x05J\x04\b\x05\x10\x06J\x04\b\x1b\x10\x1c\";\n" +
+	"\n" +
+	"QuorumLoss\x12\x15\n" +
+	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\x12\x16\n" +
+	"\x06silent\x18\x02 \x03(\tR\x06silent\"\xf8\x02\n" +
 	"\bSecurity\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18\x01 \x01(\x03R\x18certificateExpiresUnixMs\x12)\n" +
 	"\x10policy_unhealthy\x18\x02 \x01(\bR\x0fpolicyUnhealthy\x12 \n" +
@@ -2586,7 +2660,7 @@ func file_coordd_peer_v1_peer_proto_rawDescGZIP() []byte {
 	return file_coordd_peer_v1_peer_proto_rawDescData
 }
 
-var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_coordd_peer_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*FloorsRequest)(nil),                  // 0: coordd.peer.v1.FloorsRequest
 	(*FloorsResponse)(nil),                 // 1: coordd.peer.v1.FloorsResponse
@@ -2610,86 +2684,88 @@ var file_coordd_peer_v1_peer_proto_goTypes = []any{
 	(*Node)(nil),                           // 19: coordd.peer.v1.Node
 	(*HelloRequest)(nil),                   // 20: coordd.peer.v1.HelloRequest
 	(*HelloResponse)(nil),                  // 21: coordd.peer.v1.HelloResponse
-	(*Security)(nil),                       // 22: coordd.peer.v1.Security
-	(*ClientCertificate)(nil),              // 23: coordd.peer.v1.ClientCertificate
-	(*JoinRequest)(nil),                    // 24: coordd.peer.v1.JoinRequest
-	(*JoinResponse)(nil),                   // 25: coordd.peer.v1.JoinResponse
-	(*ConfirmRequest)(nil),                 // 26: coordd.peer.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),                // 27: coordd.peer.v1.ConfirmResponse
-	nil,                                    // 28: coordd.peer.v1.FloorsResponse.FloorsEntry
-	(*ForwardRenewalsRequest_Renewal)(nil), // 29: coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	nil,                                    // 30: coordd.peer.v1.HelloResponse.SettingsEntry
-	nil,                                    // 31: coordd.peer.v1.HelloResponse.RuleClientsEntry
-	(*v1.RemoveRequest)(nil),               // 32: coordd.admin.v1.RemoveRequest
-	(*v1.TransferLeadershipRequest)(nil),   // 33: coordd.admin.v1.TransferLeadershipRequest
-	(*v1.BreakRequest)(nil),                // 34: coordd.admin.v1.BreakRequest
-	(*v1.HandoverRequest)(nil),             // 35: coordd.admin.v1.HandoverRequest
-	(*v1.AdoptRequest)(nil),                // 36: coordd.admin.v1.AdoptRequest
-	(*v1.RaiseEpochRequest)(nil),           // 37: coordd.admin.v1.RaiseEpochRequest
-	(*v1.RemoveResponse)(nil),              // 38: coordd.admin.v1.RemoveResponse
-	(*v1.TransferLeadershipResponse)(nil),  // 39: coordd.admin.v1.TransferLeadershipResponse
-	(*v1.BreakResponse)(nil),               // 40: coordd.admin.v1.BreakResponse
-	(*v1.HandoverResponse)(nil),            // 41: coordd.admin.v1.HandoverResponse
-	(*v1.AdoptResponse)(nil),               // 42: coordd.admin.v1.AdoptResponse
-	(*v1.RaiseEpochResponse)(nil),          // 43: coordd.admin.v1.RaiseEpochResponse
-	(*v11.QuotaUse)(nil),                   // 44: coordd.v1.QuotaUse
+	(*QuorumLoss)(nil),                     // 22: coordd.peer.v1.QuorumLoss
+	(*Security)(nil),                       // 23: coordd.peer.v1.Security
+	(*ClientCertificate)(nil),              // 24: coordd.peer.v1.ClientCertificate
+	(*JoinRequest)(nil),                    // 25: coordd.peer.v1.JoinRequest
+	(*JoinResponse)(nil),                   // 26: coordd.peer.v1.JoinResponse
+	(*ConfirmRequest)(nil),                 // 27: coordd.peer.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),                // 28: coordd.peer.v1.ConfirmResponse
+	nil,                                    // 29: coordd.peer.v1.FloorsResponse.FloorsEntry
+	(*ForwardRenewalsRequest_Renewal)(nil), // 30: coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	nil,                                    // 31: coordd.peer.v1.HelloResponse.SettingsEntry
+	nil,                                    // 32: coordd.peer.v1.HelloResponse.RuleClientsEntry
+	(*v1.RemoveRequest)(nil),               // 33: coordd.admin.v1.RemoveRequest
+	(*v1.TransferLeadershipRequest)(nil),   // 34: coordd.admin.v1.TransferLeadershipRequest
+	(*v1.BreakRequest)(nil),                // 35: coordd.admin.v1.BreakRequest
+	(*v1.HandoverRequest)(nil),             // 36: coordd.admin.v1.HandoverRequest
+	(*v1.AdoptRequest)(nil),                // 37: coordd.admin.v1.AdoptRequest
+	(*v1.RaiseEpochRequest)(nil),           // 38: coordd.admin.v1.RaiseEpochRequest
+	(*v1.RemoveResponse)(nil),              // 39: coordd.admin.v1.RemoveResponse
+	(*v1.TransferLeadershipResponse)(nil),  // 40: coordd.admin.v1.TransferLeadershipResponse
+	(*v1.BreakResponse)(nil),               // 41: coordd.admin.v1.BreakResponse
+	(*v1.HandoverResponse)(nil),            // 42: coordd.admin.v1.HandoverResponse
+	(*v1.AdoptResponse)(nil),               // 43: coordd.admin.v1.AdoptResponse
+	(*v1.RaiseEpochResponse)(nil),          // 44: coordd.admin.v1.RaiseEpochResponse
+	(*v11.QuotaUse)(nil),                   // 45: coordd.v1.QuotaUse
 }
 var file_coordd_peer_v1_peer_proto_depIdxs = []int32{
-	28, // 0: coordd.peer.v1.FloorsResponse.floors:type_name -> coordd.peer.v1.FloorsResponse.FloorsEntry
+	29, // 0: coordd.peer.v1.FloorsResponse.floors:type_name -> coordd.peer.v1.FloorsResponse.FloorsEntry
 	10, // 1: coordd.peer.v1.StreamFrame.handshake:type_name -> coordd.peer.v1.StreamHandshake
 	11, // 2: coordd.peer.v1.StreamFrame.fragment:type_name -> coordd.peer.v1.StreamFragment
 	13, // 3: coordd.peer.v1.PromiseRequest.inherit:type_name -> coordd.peer.v1.Inheritance
-	29, // 4: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
-	32, // 5: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
-	33, // 6: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
-	34, // 7: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
-	35, // 8: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
-	36, // 9: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
-	37, // 10: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
-	38, // 11: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
-	39, // 12: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
-	40, // 13: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
-	41, // 14: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
-	42, // 15: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
-	43, // 16: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
+	30, // 4: coordd.peer.v1.ForwardRenewalsRequest.leases:type_name -> coordd.peer.v1.ForwardRenewalsRequest.Renewal
+	33, // 5: coordd.peer.v1.AdminRequest.remove:type_name -> coordd.admin.v1.RemoveRequest
+	34, // 6: coordd.peer.v1.AdminRequest.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipRequest
+	35, // 7: coordd.peer.v1.AdminRequest.break:type_name -> coordd.admin.v1.BreakRequest
+	36, // 8: coordd.peer.v1.AdminRequest.handover:type_name -> coordd.admin.v1.HandoverRequest
+	37, // 9: coordd.peer.v1.AdminRequest.adopt:type_name -> coordd.admin.v1.AdoptRequest
+	38, // 10: coordd.peer.v1.AdminRequest.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochRequest
+	39, // 11: coordd.peer.v1.AdminResponse.remove:type_name -> coordd.admin.v1.RemoveResponse
+	40, // 12: coordd.peer.v1.AdminResponse.transfer_leadership:type_name -> coordd.admin.v1.TransferLeadershipResponse
+	41, // 13: coordd.peer.v1.AdminResponse.break:type_name -> coordd.admin.v1.BreakResponse
+	42, // 14: coordd.peer.v1.AdminResponse.handover:type_name -> coordd.admin.v1.HandoverResponse
+	43, // 15: coordd.peer.v1.AdminResponse.adopt:type_name -> coordd.admin.v1.AdoptResponse
+	44, // 16: coordd.peer.v1.AdminResponse.raise_epoch:type_name -> coordd.admin.v1.RaiseEpochResponse
 	19, // 17: coordd.peer.v1.HelloRequest.self:type_name -> coordd.peer.v1.Node
 	19, // 18: coordd.peer.v1.HelloResponse.self:type_name -> coordd.peer.v1.Node
 	19, // 19: coordd.peer.v1.HelloResponse.peers:type_name -> coordd.peer.v1.Node
 	19, // 20: coordd.peer.v1.HelloResponse.duplicates:type_name -> coordd.peer.v1.Node
 	8,  // 21: coordd.peer.v1.HelloResponse.domains:type_name -> coordd.peer.v1.Domain
-	22, // 22: coordd.peer.v1.HelloResponse.security:type_name -> coordd.peer.v1.Security
-	44, // 23: coordd.peer.v1.HelloResponse.domain_quotas:type_name -> coordd.v1.QuotaUse
-	30, // 24: coordd.peer.v1.HelloResponse.settings:type_name -> coordd.peer.v1.HelloResponse.SettingsEntry
-	31, // 25: coordd.peer.v1.HelloResponse.rule_clients:type_name -> coordd.peer.v1.HelloResponse.RuleClientsEntry
-	23, // 26: coordd.peer.v1.Security.client_certificates:type_name -> coordd.peer.v1.ClientCertificate
-	19, // 27: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
-	20, // 28: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
-	24, // 29: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
-	26, // 30: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
-	12, // 31: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
-	2,  // 32: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
-	15, // 33: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
-	4,  // 34: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
-	6,  // 35: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
-	17, // 36: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
-	0,  // 37: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
-	9,  // 38: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
-	21, // 39: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
-	25, // 40: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
-	27, // 41: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
-	14, // 42: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
-	3,  // 43: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
-	16, // 44: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
-	5,  // 45: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
-	7,  // 46: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
-	18, // 47: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
-	1,  // 48: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
-	9,  // 49: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
-	39, // [39:50] is the sub-list for method output_type
-	28, // [28:39] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	23, // 22: coordd.peer.v1.HelloResponse.security:type_name -> coordd.peer.v1.Security
+	45, // 23: coordd.peer.v1.HelloResponse.domain_quotas:type_name -> coordd.v1.QuotaUse
+	31, // 24: coordd.peer.v1.HelloResponse.settings:type_name -> coordd.peer.v1.HelloResponse.SettingsEntry
+	32, // 25: coordd.peer.v1.HelloResponse.rule_clients:type_name -> coordd.peer.v1.HelloResponse.RuleClientsEntry
+	22, // 26: coordd.peer.v1.HelloResponse.quorum_losses:type_name -> coordd.peer.v1.QuorumLoss
+	24, // 27: coordd.peer.v1.Security.client_certificates:type_name -> coordd.peer.v1.ClientCertificate
+	19, // 28: coordd.peer.v1.JoinRequest.self:type_name -> coordd.peer.v1.Node
+	20, // 29: coordd.peer.v1.Peer.Hello:input_type -> coordd.peer.v1.HelloRequest
+	25, // 30: coordd.peer.v1.Peer.Join:input_type -> coordd.peer.v1.JoinRequest
+	27, // 31: coordd.peer.v1.Peer.Confirm:input_type -> coordd.peer.v1.ConfirmRequest
+	12, // 32: coordd.peer.v1.Peer.Promise:input_type -> coordd.peer.v1.PromiseRequest
+	2,  // 33: coordd.peer.v1.Peer.Survey:input_type -> coordd.peer.v1.SurveyRequest
+	15, // 34: coordd.peer.v1.Peer.ForwardRenewals:input_type -> coordd.peer.v1.ForwardRenewalsRequest
+	4,  // 35: coordd.peer.v1.Peer.Delegate:input_type -> coordd.peer.v1.DelegateRequest
+	6,  // 36: coordd.peer.v1.Peer.TakeDomain:input_type -> coordd.peer.v1.TakeDomainRequest
+	17, // 37: coordd.peer.v1.Peer.Admin:input_type -> coordd.peer.v1.AdminRequest
+	0,  // 38: coordd.peer.v1.Peer.Floors:input_type -> coordd.peer.v1.FloorsRequest
+	9,  // 39: coordd.peer.v1.Peer.Stream:input_type -> coordd.peer.v1.StreamFrame
+	21, // 40: coordd.peer.v1.Peer.Hello:output_type -> coordd.peer.v1.HelloResponse
+	26, // 41: coordd.peer.v1.Peer.Join:output_type -> coordd.peer.v1.JoinResponse
+	28, // 42: coordd.peer.v1.Peer.Confirm:output_type -> coordd.peer.v1.ConfirmResponse
+	14, // 43: coordd.peer.v1.Peer.Promise:output_type -> coordd.peer.v1.PromiseResponse
+	3,  // 44: coordd.peer.v1.Peer.Survey:output_type -> coordd.peer.v1.SurveyResponse
+	16, // 45: coordd.peer.v1.Peer.ForwardRenewals:output_type -> coordd.peer.v1.ForwardRenewalsResponse
+	5,  // 46: coordd.peer.v1.Peer.Delegate:output_type -> coordd.peer.v1.DelegateResponse
+	7,  // 47: coordd.peer.v1.Peer.TakeDomain:output_type -> coordd.peer.v1.TakeDomainResponse
+	18, // 48: coordd.peer.v1.Peer.Admin:output_type -> coordd.peer.v1.AdminResponse
+	1,  // 49: coordd.peer.v1.Peer.Floors:output_type -> coordd.peer.v1.FloorsResponse
+	9,  // 50: coordd.peer.v1.Peer.Stream:output_type -> coordd.peer.v1.StreamFrame
+	40, // [40:51] is the sub-list for method output_type
+	29, // [29:40] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_coordd_peer_v1_peer_proto_init() }
@@ -2708,7 +2784,7 @@ func file_coordd_peer_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_coordd_peer_v1_peer_proto_rawDesc), len(file_coordd_peer_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   32,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

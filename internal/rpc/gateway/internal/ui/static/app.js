@@ -215,6 +215,7 @@ function schedule() {
 const BACKENDS = { raft: ["Raft", "good"], fallback: ["Arbiter", "warn"], importing: ["Importing", "accent"] };
 const REASONS = {
   bootstrap: "Cluster created", takeover: "Takeover by the arbiter", forced: "Forced takeover",
+  unstable: "Takeover from an unstable quorum",
   handover: "Planned switch to the arbiter", failback: "Failback started", imported: "Raft is serving",
   bump: "New epoch", raised: "Epoch raised", adopted: "Arbiter added", recovery: "Registers recovered",
 };
