@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"net"
 	"sync"
 	"testing"
 	"time"
@@ -12,6 +13,7 @@ import (
 	"github.com/hashicorp/raft"
 	"go.uber.org/goleak"
 
+	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/nodehook"
@@ -143,5 +145,94 @@ func TestCloseDrainsTokenClientsWhileItServes(t *testing.T) {
 
 	if _, err := conn.Open(timeout(t), leases.NewID(), "", nil); err != nil {
 		t.Errorf("a client that returned during the drain got %v", err)
+	}
+}
+
+// watchedNetwork calls broken when a read from one of its connections fails.
+type watchedNetwork struct {
+	transport.Network
+	broken func()
+}
+
+func (n watchedNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
+	conn, err := n.Network.Dial(ctx, addr)
+	if err != nil {
+		return nil, err
+	}
+
+	return watchedConn{conn, n.broken}, nil
+}
+
+type watchedConn struct {
+	net.Conn
+	broken func()
+}
+
+func (c watchedConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	if err != nil {
+		c.broken()
+	}
+
+	return n, err
+}
+
+func TestLeaderStepsDownBeforeItDrains(t *testing.T) {
+	const rule = `
+  - {subjects: ["k8s:job"], names: ["*"], verbs: [acquire], max-percent: 100}`
+
+	store := setup.Memory(setup.Settings{})
+	for kind, configure := range map[string]func(*node.Config){
+		"fixed": func(*node.Config) {},
+		"ephemeral": func(cfg *node.Config) {
+			cfg.Ephemeral = true
+			cfg.Arbiter = store
+			cfg.Bootstrap = false
+			cfg.Join = nil
+		},
+	} {
+		t.Run(kind, func(t *testing.T) {
+			s := startSecured(t, 3, rule, configure)
+			leader := serving(t, s.nodes)
+
+			// These clients do not reopen their sessions, like those that have yet to do so when the drain begins.
+			drained := make(chan struct{})
+			config := transport.DialConfig{
+				Addrs: []string{leader.Address()}, TLS: s.token("job", time.Hour), Direct: true,
+				Network: watchedNetwork{transport.TCP(), sync.OnceFunc(func() { close(drained) })},
+			}
+
+			for i := 0; leader.CloseDelay() < 2*time.Second; i++ {
+				conn := must(transport.Dial(config))
+				defer conn.Close()
+
+				req := leases.AcquireRequest{Name: fmt.Sprint("job", i), Attempt: leases.NewID(), TTL: time.Minute}
+				holder := must(conn.Open(timeout(t), leases.NewID(), "", nil))
+				must(holder.Acquire(timeout(t), req))
+			}
+
+			var closing sync.WaitGroup
+			defer closing.Wait()
+			closing.Go(func() { stop(t, leader) })
+
+			<-drained
+
+			if status := leader.Status(); status.Leader == status.Node {
+				t.Fatal("the leader disconnected a client before it stepped down")
+			}
+
+			eventually(t, "the old leader forwards a session while it drains", func() bool {
+				session, err := leader.Open(timeout(t), leases.NewID(), "", nil)
+				if errors.Is(err, leases.ErrClosed) {
+					t.Fatal("the old leader stopped without a drain")
+				}
+				if err != nil {
+					return false
+				}
+
+				session.Close()
+				return true
+			})
+		})
 	}
 }

@@ -32,6 +32,28 @@ func (l *leaver) announce() {
 	}
 }
 
+// stepDown passes the leadership to a member that stays, if there is one. Unlike leave, it never hands over to
+// fallback mode, so the last member serves through Raft while it drains.
+func (l *leaver) stepDown(ctx context.Context, g *group) {
+	for {
+		root, _ := l.driver.root()
+		if root.Mode != authority.Raft {
+			return
+		}
+
+		err := l.reconciler.transferLeadership(ctx, g, root)
+		if err == nil || errors.Is(err, errLastMember) {
+			return
+		}
+
+		retryAt := l.clock.Now().Add(l.cfg.ElectionTimeout / membershipPolls)
+		if !errors.Is(err, errNoSuccessor) || clock.Wait(ctx, l.clock, retryAt) != nil {
+			l.log.Warn("failed to transfer leadership", "err", err)
+			return
+		}
+	}
+}
+
 // leave returns when the member has left, or cannot. The others then treat its stop as a crash.
 func (l *leaver) leave(ctx context.Context) {
 	timeout := l.driver.durations().RemovalTimeout + l.driver.durations().ElectionWait

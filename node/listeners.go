@@ -119,23 +119,23 @@ const (
 )
 
 // drainTime returns how long a drain takes without a deadline. Plaintext connections are cheap to replace.
-func (ls *listeners) drainTime() time.Duration {
+func (ls *listeners) drainTime(clients admission.ClientSet) time.Duration {
 	if ls.cfg.TLS == nil {
 		return 0
 	}
 
-	return min(ls.gate.Clients.DrainTime(), maxDrainTime)
+	return min(clients.DrainTime(), maxDrainTime)
 }
 
 // drain disconnects many TLS clients gradually, while the node still serves.
-func (ls *listeners) drain(ctx context.Context) {
-	period := limitDrainTime(ctx, ls.drainTime())
+func (ls *listeners) drain(ctx context.Context, clients admission.ClientSet) {
+	period := limitDrainTime(ctx, ls.drainTime(clients))
 	if period <= 0 {
 		return
 	}
 
-	ls.log.Info("draining clients", "clients", ls.gate.Clients.Here(), "duration", period.Round(time.Millisecond))
-	ls.gate.Clients.Drain(ctx, period)
+	ls.log.Info("draining clients", "clients", clients.Len(), "duration", period.Round(time.Millisecond))
+	clients.Drain(ctx, period)
 }
 
 // limitDrainTime shortens period so that ctx keeps handoverReserve, or half of its time if that is less.

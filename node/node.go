@@ -193,7 +193,7 @@ func (n *Node) Err() error { return n.fatalErr() }
 // later than the end of ctx, even if a disk write hangs. An ephemeral node leaves the cluster, and any
 // other remains a member. Close is idempotent.
 //
-// Before it hands over leadership, a node with many clients disconnects them gradually, which takes CloseDelay.
+// After it has handed over leadership, a node with many clients disconnects them gradually, which takes CloseDelay.
 // It does so faster if necessary to keep 8 s of ctx's time, or half of that time if that is less.
 func (n *Node) Close(ctx context.Context) (err error) {
 	n.closed.Do(func() {
@@ -206,7 +206,7 @@ func (n *Node) Close(ctx context.Context) (err error) {
 			half, cancel := await.Half(ctx)
 			_ = n.domains.Close(half) // each domain logs its own failure
 			cancel()
-			n.listeners.drain(ctx)
+			n.drainClients(ctx)
 		}
 		if g := n.local.raftGroup(); g != nil && n.Err() == nil {
 			half, cancel := await.Half(ctx)
@@ -224,9 +224,44 @@ func (n *Node) Close(ctx context.Context) (err error) {
 	return err
 }
 
+// drainClients disconnects many clients gradually. A leader steps down first. Otherwise the drained clients would
+// return to it through other members, and their sessions would all end together when it stops.
+func (n *Node) drainClients(ctx context.Context) {
+	// A change of leader ends all sessions. Their connections do not count as clients until they have new ones.
+	clients := n.gate.Clients.Current()
+	if n.listeners.drainTime(clients) == 0 {
+		return
+	}
+
+	n.stepDown(ctx)
+	n.listeners.drain(ctx, clients)
+}
+
+// stepDownTimeouts limits stepDown, in election timeouts. It allows for a promotion and a transfer.
+const stepDownTimeouts = 3
+
+// stepDown tries to pass on the leadership, within the time that ctx has for a drain. If the node still leads
+// after the drain, Close tries again.
+func (n *Node) stepDown(ctx context.Context) {
+	g := n.local.leadingGroup()
+	if g == nil {
+		return
+	}
+
+	timeout := limitDrainTime(ctx, stepDownTimeouts*n.cfg.ElectionTimeout)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+
+	if n.cfg.Ephemeral {
+		n.leaver.stepDown(ctx, g)
+	} else {
+		g.StepDown(ctx)
+	}
+}
+
 // CloseDelay returns how long Close would now take to drain the clients. It is 0 with up to 100 TLS
 // clients, and at most 20 s. Add it to the timeout of Close.
-func (n *Node) CloseDelay() time.Duration { return n.listeners.drainTime() }
+func (n *Node) CloseDelay() time.Duration { return n.listeners.drainTime(n.gate.Clients.Current()) }
 
 func (n *Node) abortStart(reason error) {
 	n.closed.Do(func() {

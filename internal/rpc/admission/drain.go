@@ -12,31 +12,43 @@ import (
 	"github.com/coordd/coordd/internal/protocol/quotas"
 )
 
-// DrainTime returns the period that Drain needs for the current clients. It is 0 if there are only a few.
-func (l *ClientLimit) DrainTime() time.Duration {
-	clients := max(l.Here()-freeReconnects, 0)
+// ClientSet holds the connections that were a member's clients at one time. Members' connections, standbys and
+// idle sessions are not clients.
+type ClientSet struct {
+	conns []*gatedConn
+}
+
+// Current returns this member's clients. They stay in the set if their sessions end, as when the leader changes.
+func (l *ClientLimit) Current() ClientSet {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	return ClientSet{conns: slices.Collect(maps.Keys(l.here))}
+}
+
+// Len returns the number of clients.
+func (s ClientSet) Len() int { return len(s.conns) }
+
+// DrainTime returns the period that Drain needs. It is 0 if there are only a few clients.
+func (s ClientSet) DrainTime() time.Duration {
+	clients := max(s.Len()-freeReconnects, 0)
 	return time.Duration(clients) * drainInterval
 }
 
-// Drain closes the connections of the current clients at even intervals, so that they do not all reconnect
-// at once when the member stops. It returns after the given period, or when ctx ends.
+// Drain closes the connections at even intervals, so that the clients do not all reconnect at once when the
+// member stops. It returns after the given period, or when ctx ends.
 //
-// Members' connections, standbys and idle sessions are not clients, and stay open. A client that connects
-// again is served, because it may have no way to another member.
-func (l *ClientLimit) Drain(ctx context.Context, period time.Duration) {
+// A client that connects again is served, because it may have no way to another member.
+func (s ClientSet) Drain(ctx context.Context, period time.Duration) {
 	start := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, period)
 	defer cancel()
 
-	l.mu.Lock()
-	conns := slices.Collect(maps.Keys(l.here))
-	l.mu.Unlock()
-
 	var closing sync.WaitGroup
 	defer closing.Wait()
 
-	for i, c := range conns {
-		due := start.Add(period * time.Duration(i) / time.Duration(len(conns)))
+	for i, c := range s.conns {
+		due := start.Add(period * time.Duration(i) / time.Duration(s.Len()))
 		if !retry.Sleep(ctx, time.Until(due)) {
 			return
 		}

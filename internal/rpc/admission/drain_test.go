@@ -65,7 +65,7 @@ func TestDrainClosesClientsEvenly(t *testing.T) {
 			f.addHolder()
 		}
 
-		go f.gate.Clients.Drain(t.Context(), 10*time.Second)
+		go f.gate.Clients.Current().Drain(t.Context(), 10*time.Second)
 
 		for second := range int64(10) {
 			f.wantClosedAfter(time.Second, 10*(second+1))
@@ -80,7 +80,7 @@ func TestDrainKeepsMembersStandbysAndReturningClients(t *testing.T) {
 		f.connect(f.rule)
 		f.addHolder()
 
-		go f.gate.Clients.Drain(t.Context(), 10*time.Second)
+		go f.gate.Clients.Current().Drain(t.Context(), 10*time.Second)
 		f.wantClosedAfter(time.Second, 1)
 
 		f.addHolder()
@@ -103,7 +103,7 @@ func TestDrainWaitsBrieflyForCalls(t *testing.T) {
 				end, _ := admission.BeginCall(f.addHolder(), tc.kind)
 				defer time.AfterFunc(tc.lasts, end).Stop()
 
-				go f.gate.Clients.Drain(t.Context(), 10*time.Second)
+				go f.gate.Clients.Current().Drain(t.Context(), 10*time.Second)
 
 				f.wantClosedAfter(tc.delay, 0)
 				f.wantClosedAfter(50*time.Millisecond, 1)
@@ -122,7 +122,7 @@ func TestDrainEndsWithItsContext(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 
-		f.gate.Clients.Drain(ctx, 10*time.Second)
+		f.gate.Clients.Current().Drain(ctx, 10*time.Second)
 		if took := time.Since(start); took != time.Second {
 			t.Errorf("Drain took %v, want 1s", took)
 		}

@@ -134,7 +134,7 @@ func TestDrainLetsARequestFinish(t *testing.T) {
 		io.WriteString(conn, "GET /v1/leases HTTP/1.1\r\nHost: localhost\r\n\r\n")
 		synctest.Wait()
 
-		go gate.Clients.Drain(t.Context(), time.Minute)
+		go gate.Clients.Current().Drain(t.Context(), time.Minute)
 
 		got, after := readAll(t, conn)
 		if !strings.HasPrefix(got, "HTTP/1.1 200 ") || after >= time.Second {
