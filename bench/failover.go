@@ -23,7 +23,8 @@ const (
 )
 
 const (
-	trialTimeout = 90 * time.Second
+	// trialTimeout includes the 25 s for which coordd waits for a stable leader before it fails back.
+	trialTimeout = 2 * time.Minute
 	// A fault comes after one to two times warmUp, so that it has no fixed phase to the servers' timers.
 	warmUp = 2 * time.Second
 )

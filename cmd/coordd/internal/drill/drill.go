@@ -95,7 +95,11 @@ func Run(ctx context.Context, cfg Config, name string, progress func(Event)) (re
 	if ctx.Err() != nil {
 		return Result{}, fmt.Errorf("drill %s: %w", name, context.Cause(ctx))
 	}
-	return r.result(sc, failure), nil
+
+	res = r.result(sc, failure)
+	r.coolDown(ctx)
+
+	return res, nil
 }
 
 // newRand returns an independent random source for one component of the drill.

@@ -45,6 +45,7 @@ func (s *script) setArbiterFault(f subject.ArbiterFault, names ...string) {
 func (s *script) isolate(names ...string) {
 	if s.err == nil {
 		s.links.Isolate(names...)
+		s.recordCut()
 	}
 	s.changeFaults(names, func(m *member) {
 		m.faults.isolated = true
@@ -57,6 +58,7 @@ func (s *script) isolate(names ...string) {
 func (s *script) partition(one, other []string) {
 	if s.err == nil {
 		s.links.Cut(one, other)
+		s.recordCut()
 	}
 	s.changeFaults(s.names(), func(m *member) {
 		for _, peer := range s.names(m.faults.cut...) {
@@ -66,6 +68,18 @@ func (s *script) partition(one, other []string) {
 			}
 		}
 	})
+}
+
+// partitionSites disconnects the two sites, each with half of the workers, from each other.
+func (s *script) partitionSites() {
+	one, other := s.splitWorkers()
+	s.partition(append(one, s.namesAt(s.sites[0])...), append(other, s.namesAt(s.sites[1])...))
+}
+
+// recordCut notes that a leader may be about to lose its quorum.
+func (r *runner) recordCut() {
+	lostBy := r.clock.Now().Add(r.times.members().ElectionWait)
+	r.stableAt = lostBy.Add(r.times.stabilityPeriod())
 }
 
 // cutOff disconnects one node and half of the workers from the other nodes and workers.
@@ -113,6 +127,21 @@ func (s *script) switchMode(to node.Mode) {
 	s.awaitMode(to)
 }
 
+// requestFailback returns to Raft mode as an operator would, without the wait for a stable leader.
+func (s *script) requestFailback() {
+	s.do(func() error { return s.leaveFallback(s.ctx) })
+	s.awaitMode(node.ModeRaft)
+}
+
+// leaveFallback requests a failback if the cluster is in fallback mode.
+func (r *runner) leaveFallback(ctx context.Context) error {
+	if r.sampler.view(ctx).newest().Mode != node.ModeFallback {
+		return nil
+	}
+
+	return r.handOver(ctx, node.ModeRaft)
+}
+
 // handOver switches the mode as an operator would, retrying until the recovery timeout.
 func (r *runner) handOver(ctx context.Context, to node.Mode) error {
 	ctx, cancel := context.WithTimeout(ctx, r.times.recoveryTimeout())
@@ -137,14 +166,14 @@ func (r *runner) tryHandover(ctx context.Context, to node.Mode) error {
 	return err
 }
 
-// anyMember returns the leader or, if there is none, the first member that is up.
+// anyMember returns the leader or, if there is none, the first member that is up and not isolated.
 func (r *runner) anyMember(ctx context.Context) *member {
 	v := r.sampler.view(ctx)
 	if leader := v.leader(); leader != "" {
 		return r.member(leader)
 	}
 	for i, l := range v {
-		if l.up {
+		if l.up && !r.members[i].faults.isolated {
 			return r.members[i]
 		}
 	}

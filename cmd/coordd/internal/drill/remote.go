@@ -184,6 +184,7 @@ func fromStatus(c *coorddv1.ClusterStatus) node.Status {
 			Mode: node.Mode(a.GetMode()), Epoch: a.GetEpoch(), GraceDone: a.GetGraceDone(), Owner: a.GetOwner(),
 			Sequence: a.GetSequence(), WindowRemaining: time.Duration(a.GetWindowRemainingMs()) * time.Millisecond,
 			FailbackWait: a.GetFailbackWait(), Arbiter: fromHealth(a.GetArbiter()),
+			StabilityWait: millis(a.GetStabilityWaitMs()),
 		}
 	}
 	return s

@@ -34,7 +34,8 @@ type runner struct {
 	members     []*member
 	stores      []replicated.Replica // of a local cluster, with the drill's prefix
 	sites       [2]string
-	pinned      bool // the drill may have left the cluster pinned in fallback mode
+	pinned      bool          // the drill may have left the cluster pinned in fallback mode
+	stableAt    clock.Instant // from then on, no cut so far counts toward an unstable quorum
 	clients     []*drillClient
 	clientNames []string       // kept after the clients are closed
 	workers     []*drillClient // subset of clients
@@ -46,7 +47,8 @@ type runner struct {
 	endedAt    clock.Instant // end of the measurement; 0 while the drill runs
 	longJobErr error         // why the long job lost its lease, or nil
 	running    sync.WaitGroup
-	stop       context.CancelFunc // stops the goroutines in running
+	runningCtx context.Context    // of the goroutines in running
+	stop       context.CancelFunc // ends runningCtx
 }
 
 func newRunner(cfg Config, local timings, progress func(Event)) *runner {
@@ -82,6 +84,7 @@ func (r *runner) start(ctx context.Context, sc scenario) error {
 
 	r.sampler = newSampler(r, r.members)
 	running, stop := context.WithCancel(ctx)
+	r.runningCtx = running
 	r.stop = stop
 	r.running.Go(func() { r.sampler.run(running) })
 	if err := r.waitFor(ctx, startTimeout, "a leader with all nodes as voters", view.healthy); err != nil {
@@ -147,6 +150,12 @@ func (r *runner) leaseName(name string) string {
 		return auth.DrillPrefix + name + "." + r.cfg.name
 	}
 	return name
+}
+
+// currentView returns the sampler's newest view.
+func (r *runner) currentView() view {
+	v, _ := r.sampler.latest()
+	return v
 }
 
 // waitFor blocks until a view of the nodes satisfies cond, the timeout passes or ctx ends.
@@ -230,6 +239,24 @@ func (r *runner) stopClients() {
 
 	wg.Wait()
 	r.clients = nil
+}
+
+// coolDown prepares a staging cluster for the next drill. If a leader lost its quorum in both, the cluster would
+// otherwise take the two faults for a flapping link.
+func (r *runner) coolDown(ctx context.Context) {
+	if !r.env.staging {
+		return
+	}
+
+	_ = r.leaveFallback(ctx) // only a failed drill ends there, and the next one reports it if it stays
+
+	wait := r.stableAt.Sub(r.clock.Now())
+	if wait <= 0 {
+		return
+	}
+
+	r.events.record(NoteEvent, "waiting %.0fs, so that the next fault does not count as a repetition", wait.Seconds())
+	r.sleep(ctx, wait)
 }
 
 // close releases all resources, even after a failed start. It fails a staging cluster back to Raft

@@ -87,7 +87,7 @@ func names() (all []string) {
 }
 
 var scenarios = []scenario{
-	leaderKilled, quorumLost, cloudLost, arbiterMajority, arbiterMinority, arbiterNeither, arbiterOut, arbiterThrottled,
-	memoryLost, zombieWorker, planned, clockDrift,
+	leaderKilled, quorumLost, cloudLost, arbiterMajority, arbiterMinority, arbiterNeither, linkFlapping,
+	arbiterOut, arbiterThrottled, memoryLost, zombieWorker, planned, clockDrift,
 	delegateKilled, delegatePaused, delegatePartitioned, delegateRestarted, delegateTakeover,
 }

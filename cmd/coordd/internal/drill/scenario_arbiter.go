@@ -51,7 +51,7 @@ var arbiterMinority = scenario{
 		s.phase(handoverLimit, "partition healed")
 		s.reconnect()
 		healed("connectivity restored")
-		s.awaitMode(node.ModeRaft)
+		s.requestFailback()
 		s.awaitHealthy()
 	},
 }
@@ -69,10 +69,9 @@ var arbiterNeither = scenario{
 	},
 	limit: timings.takeover,
 	run: func(s *script) {
-		one, other := s.splitWorkers()
 		s.phase(nil, "no serving node")
 		healed := s.fault("sites %s and %s cut off from each other and the arbiter", s.sites[0], s.sites[1])
-		s.partition(append(one, s.namesAt(s.sites[0])...), append(other, s.namesAt(s.sites[1])...))
+		s.partitionSites()
 		s.setArbiterFault(subject.Cut, s.names()...)
 		s.wait(s.times.outage())
 
@@ -80,6 +79,7 @@ var arbiterNeither = scenario{
 		s.reconnect()
 		healed("connectivity restored")
 		s.awaitGrant()
+		s.requestFailback()
 		s.awaitHealthy()
 	},
 }

@@ -130,7 +130,7 @@ var clockDrift = scenario{
 		s.setRate(fast, 1)
 		s.reconnect()
 		healed("clock of %s reset to the normal rate; connectivity restored", fast)
-		s.awaitMode(node.ModeRaft)
+		s.requestFailback()
 		s.awaitHealthy()
 	},
 }

@@ -55,7 +55,7 @@ var memoryLost = scenario{
 		s.awaitMode(node.ModeFallback)
 
 		s.phase(handoverLimit, "new Raft group")
-		s.awaitMode(node.ModeRaft)
+		s.awaitFailback(s.times.members().StableLeader)
 		s.awaitHealthy()
 	},
 }
@@ -154,7 +154,7 @@ func (s *script) loseCloud(cloud string) {
 		})
 	})
 	if left > 1 { // one node forms no Raft group
-		s.awaitMode(node.ModeRaft)
+		s.requestFailback()
 	}
 
 	s.wait(settleTime)
@@ -176,7 +176,7 @@ func (s *script) loseSite(site string, limit *Limit) {
 	s.awaitMode(node.ModeFallback)
 
 	s.phase(handoverLimit, "new Raft group")
-	s.awaitMode(node.ModeRaft)
+	s.awaitFailback(s.times.members().StableLeader)
 	s.wait(settleTime)
 
 	s.phase(noInterruption, "site restored")

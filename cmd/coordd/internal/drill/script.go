@@ -22,6 +22,42 @@ func (s *script) do(step func() error) {
 	}
 }
 
+// task is a step that runs beside the following ones.
+type task struct {
+	done chan struct{}
+	err  error // set before done is closed
+}
+
+// background starts a task unless an earlier step has failed. Its context ends when the clients stop.
+func (s *script) background(step func(context.Context) error) *task {
+	t := &task{done: make(chan struct{})}
+	if s.err != nil {
+		close(t.done)
+		return t
+	}
+
+	s.running.Go(func() {
+		defer close(t.done)
+		t.err = step(s.runningCtx)
+	})
+
+	return t
+}
+
+func (t *task) pending() bool {
+	select {
+	case <-t.done:
+		return false
+	default:
+		return true
+	}
+}
+
+func (t *task) wait() error {
+	<-t.done
+	return t.err
+}
+
 // phase starts a new phase. limit may be nil.
 func (s *script) phase(limit *Limit, name string) {
 	if s.err == nil {
@@ -80,6 +116,21 @@ func (s *script) awaitNewLeader(old string) {
 // awaitMode waits until new leases are granted in the given mode.
 func (s *script) awaitMode(mode node.Mode) {
 	s.await("grants in mode "+string(mode), func(v view) bool { return v.grantsIn(mode) })
+	s.awaitGrant()
+}
+
+// awaitFailback waits for an automatic failback, which the cluster may postpone by delay.
+func (s *script) awaitFailback(delay time.Duration) {
+	// Earlier takeovers of a staging cluster may have doubled the delay.
+	if s.env.staging {
+		delay = max(delay, s.currentView().stabilityWait())
+	}
+
+	s.do(func() error {
+		return s.waitFor(s.ctx, delay+s.times.recoveryTimeout(), "an automatic failback", func(v view) bool {
+			return v.grantsIn(node.ModeRaft)
+		})
+	})
 	s.awaitGrant()
 }
 

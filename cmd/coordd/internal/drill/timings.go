@@ -81,6 +81,20 @@ func (t timings) members() timing.Durations { return timing.NewDurations(t.lease
 // outage is long enough for the authority lease and the members' timeouts to expire.
 func (t timings) outage() time.Duration { return 3 * t.members().OutageTimeout }
 
+// stabilityPeriod is the time within which two losses of the quorum cause a takeover. The failback then waits for
+// as long after the last one.
+func (t timings) stabilityPeriod() time.Duration { return t.ceiling + t.members().StabilityMargin }
+
+// flap returns for how long a flapping link is down and up. A cut ends the leader's term, but is too short for a
+// takeover.
+func (t timings) flap() (down, up time.Duration) {
+	down = max(timing.Scale(time.Second, t.lease, t.election), t.election)
+	return down, 2 * down
+}
+
+// deadHolderBound is the time within which a dead holder's name must be free, even if a link flaps.
+func (t timings) deadHolderBound() time.Duration { return 2*t.ttl + 15*time.Second }
+
 // downtime keeps a staging node down long enough for the sampler to see a new leader.
 func (t timings) downtime() time.Duration { return 3*t.election + 2*time.Second }
 
@@ -105,6 +119,12 @@ func (t timings) siteLoss() *Limit {
 		return t.takeover()
 	}
 	return newLimit(timing.Takeover(t.lease), fmt.Sprintf("takeover with a %v authority lease", t.lease))
+}
+
+// unstableQuorum allows for a cut and a failed election before the takeover.
+func (t timings) unstableQuorum() *Limit {
+	down, _ := t.flap()
+	return newLimit(down+timing.Takeover(t.members().ElectionWait), "takeover after a failed election")
 }
 
 // delegateLoss allows for a delegate that is also the leader. The next leader restarts the domain's

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node"
@@ -104,6 +105,15 @@ func (v view) grantsIn(mode node.Mode) bool {
 	return slices.ContainsFunc(v, func(l sample) bool {
 		return l.inFallback && l.root.Epoch == root.Epoch && l.root.GraceDone
 	})
+}
+
+// stabilityWait returns the longest time for which a node will still postpone a failback for a stable leader.
+func (v view) stabilityWait() (wait time.Duration) {
+	for _, l := range v {
+		wait = max(wait, l.root.StabilityWait)
+	}
+
+	return wait
 }
 
 // healthy reports whether all nodes are up, are voters and agree on a serving leader.

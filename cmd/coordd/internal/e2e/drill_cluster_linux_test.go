@@ -9,6 +9,7 @@ import (
 
 	"github.com/coordd/coordd/cmd/coordd/internal/cli"
 	"github.com/coordd/coordd/cmd/coordd/internal/drillcmd"
+	"github.com/coordd/coordd/internal/testing/tier"
 )
 
 // startStaging starts an in-memory cluster of three, with --enable-drills on the named members.
@@ -129,8 +130,9 @@ func TestFaultsExpireWhenDrillIsKilled(t *testing.T) {
 	waitAllServing(c)
 }
 
-func TestCloudLostOnStaging(t *testing.T) {
-	integration(t, heavy)
+// startTwoSiteStaging starts two members at each of two sites, with three stores, and returns an address.
+func startTwoSiteStaging(t *testing.T) string {
+	t.Helper()
 	at, _ := emptyTable(t)
 	var stores []string
 	for _, site := range []string{"a", "b", "c"} {
@@ -150,6 +152,36 @@ func TestCloudLostOnStaging(t *testing.T) {
 		return ok && voters(view) == 4 &&
 			strings.Contains(command(t, "status", "--addr", addr).stdout, "restart a1, a2, b1, b2")
 	})
+
+	return addr
+}
+
+// A cluster remembers lost quorums and takeovers, which must not change the outcome of the next drill.
+func TestDrillsPassBackToBackOnStaging(t *testing.T) {
+	tier.Require(t, tier.Soak)
+
+	wantPass := func(t *testing.T, addr string, names ...string) {
+		view, got := runDrills(t, addr, names...)
+		if got.code != 0 || !view.OK {
+			t.Errorf("got code %d and %q, want all drills to pass", got.code, got.stderr)
+		}
+
+		for _, s := range view.Drills {
+			checkDrill(t, s)
+		}
+	}
+
+	t.Run("even sites", func(t *testing.T) { wantPass(t, startTwoSiteStaging(t), "all") })
+	t.Run("uneven sites", func(t *testing.T) {
+		c := startStaging(t, "n1", "n2", "n3")
+		wantPass(t, c.addrs[0], "link-flapping", "partition-arbiter-majority")
+	})
+}
+
+func TestCloudLostOnStaging(t *testing.T) {
+	integration(t, heavy)
+	addr := startTwoSiteStaging(t)
+
 	view, got := runDrills(t, addr, "cloud-lost")
 	if len(view.Drills) != 1 {
 		t.Fatalf("got %+v", got)

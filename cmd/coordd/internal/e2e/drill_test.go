@@ -116,7 +116,7 @@ func TestDrillsOnDynamoDB(t *testing.T) {
 
 func runLocalDrills(t *testing.T, name string, count int, more ...string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), 15*time.Minute)
 	defer cancel()
 	page := filepath.Join(t.TempDir(), "drills.html")
 	cmd := soakRaceCommand(t, append([]string{"drill", "run", name, "--seed", "1", "--report", page, "-o", "json"},
