@@ -71,7 +71,7 @@ func (m *Machine) leavesRaft(now clock.Instant) bool {
 
 	// Losses from before the last failback cannot undo it, because an operator may have asked for it.
 	latest, unstable := m.Instability(now)
-	if !unstable || latest.At.Before(m.failbackFrom) {
+	if !unstable || latest.At.Before(m.epochFrom) {
 		return false
 	}
 

@@ -155,12 +155,15 @@ func (c *conn) put(b []byte, now time.Time) (n int, err error) {
 		if p.wasReset {
 			return 0, syscall.ECONNRESET
 		}
+		if now.Before(c.eof) { // this end cannot know of the Close yet
+			return len(b), nil
+		}
 		return 0, syscall.EPIPE
 	}
 
 	n = min(len(b), window-p.size)
 	if n > 0 {
-		p.queue = append(p.queue, packet{at: c.arrival(now), data: append([]byte(nil), b[:n]...)})
+		p.queue = append(p.queue, packet{at: c.arrival(now, n), data: append([]byte(nil), b[:n]...)})
 		p.size += n
 		p.readable.fire()
 	}
@@ -170,9 +173,9 @@ func (c *conn) put(b []byte, now time.Time) (n int, err error) {
 	return n, nil
 }
 
-// arrival picks the arrival time of data sent now, preserving order.
-func (c *conn) arrival(now time.Time) time.Time {
-	at := now.Add(c.f.latency(c.link))
+// arrival picks the arrival time of size bytes sent now, preserving order.
+func (c *conn) arrival(now time.Time, size int) time.Time {
+	at := now.Add(c.f.latency(c.link, size))
 	if at.Before(c.peer.last) {
 		at = c.peer.last
 	}
@@ -188,7 +191,7 @@ func (c *conn) Close() error {
 		c.f.wait(nil, time.Time{}, &c.f.changed)
 	}
 	if c.dead == nil {
-		c.peer.eof = c.arrival(time.Now())
+		c.peer.eof = c.arrival(time.Now(), 0)
 		c.end(net.ErrClosed)
 	}
 	return nil

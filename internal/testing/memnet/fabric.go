@@ -35,6 +35,7 @@ type direction struct{ from, to string }
 type link struct {
 	cut, refuse, filter bool
 	delay, jitter       time.Duration
+	path                *path // nil unless the link is impaired
 }
 
 // New returns an empty network. The seed determines the jitter.
@@ -79,10 +80,10 @@ func (f *Fabric) Partition(a, b []string) {
 	f.each(f.cut, directions...)
 }
 
-// Heal undoes Cut, Filter and Refuse in one direction. Buffered data then arrives in order.
+// Heal undoes Cut, Filter, Refuse and Impair in one direction. Buffered data then arrives in order.
 func (f *Fabric) Heal(from, to string) { f.each(f.heal, direction{from, to}) }
 
-// HealAll undoes every Cut, Partition, Filter and Refuse. Delays stay.
+// HealAll undoes every Cut, Partition, Filter, Refuse and Impair. Delays stay.
 func (f *Fabric) HealAll() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -183,6 +184,7 @@ func (f *Fabric) heal(w direction) {
 	l.cut = false
 	l.refuse = false
 	l.filter = false
+	l.path = nil
 }
 
 func (f *Fabric) link(w direction) *link {
@@ -197,11 +199,16 @@ func (f *Fabric) link(w direction) *link {
 	return l
 }
 
-func (f *Fabric) latency(l *link) time.Duration {
-	if l.jitter <= 0 {
-		return l.delay
+// latency returns how long a packet of the given size takes if it is sent now.
+func (f *Fabric) latency(l *link, size int) time.Duration {
+	d := l.delay
+	if l.jitter > 0 {
+		d += time.Duration(f.rand.Int64N(int64(l.jitter)))
 	}
-	return l.delay + time.Duration(f.rand.Int64N(int64(l.jitter)))
+	if l.path != nil {
+		d += l.path.delay(f.rand, size)
+	}
+	return d
 }
 
 func (f *Fabric) wakeAll() {

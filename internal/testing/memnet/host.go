@@ -94,7 +94,7 @@ func (h *Host) dial(ctx context.Context, address string) (*conn, error) {
 	f.stats.Dials++
 	out := f.link(direction{h.name, name})
 	back := f.link(direction{name, h.name})
-	connectedAt := time.Now().Add(f.latency(out) + f.latency(back))
+	connectedAt := time.Now().Add(f.latency(out, 0) + f.latency(back, 0))
 	for {
 		h.waitWhilePaused()
 		target := f.hosts[name]

@@ -3,6 +3,7 @@ package nodetest
 import (
 	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -19,6 +20,7 @@ type disk struct {
 	snapshots *memsnapshot.Store
 	identity  *identity.Memory
 	archive   *logArchive
+	slowdown  atomic.Int64 // a time.Duration that every write takes in addition
 }
 
 func newDisk() *disk {
@@ -30,11 +32,11 @@ func newDisk() *disk {
 
 // mount returns the storage for one run of the node. Writes block while g is closed.
 func (d *disk) mount(g *gate, logWrite time.Duration) *nodehook.Storage {
-	m := &mounted{InmemStore: d.store, gate: g, archive: d.archive, delay: logWrite}
+	m := &mounted{InmemStore: d.store, gate: g, archive: d.archive, delay: logWrite, slowdown: &d.slowdown}
 	s := &nodehook.Storage{Logs: m, Stable: m, Snapshots: d.snapshots, Identity: d.identity}
 	s.Wipe = func() error {
 		d.store, d.snapshots = raft.NewInmemStore(), new(memsnapshot.Store)
-		m = &mounted{InmemStore: d.store, gate: g, archive: d.archive, delay: logWrite}
+		m = &mounted{InmemStore: d.store, gate: g, archive: d.archive, delay: logWrite, slowdown: &d.slowdown}
 		s.Logs = m
 		s.Stable = m
 		s.Snapshots = d.snapshots
@@ -45,31 +47,38 @@ func (d *disk) mount(g *gate, logWrite time.Duration) *nodehook.Storage {
 
 type mounted struct {
 	*raft.InmemStore
-	gate    *gate
-	archive *logArchive
-	delay   time.Duration // of StoreLogs
+	gate     *gate
+	archive  *logArchive
+	delay    time.Duration // of StoreLogs
+	slowdown *atomic.Int64 // see disk.slowdown
+}
+
+// write calls f after the disk's delays.
+func (m *mounted) write(f func() error) error {
+	time.Sleep(time.Duration(m.slowdown.Load()))
+	return m.gate.pass(f)
 }
 
 func (m *mounted) StoreLog(l *raft.Log) error { return m.StoreLogs([]*raft.Log{l}) }
 
 func (m *mounted) StoreLogs(l []*raft.Log) error {
 	time.Sleep(m.delay)
-	return m.gate.pass(func() error {
+	return m.write(func() error {
 		m.archive.add(l)
 		return m.InmemStore.StoreLogs(l)
 	})
 }
 
 func (m *mounted) DeleteRange(first, last uint64) error {
-	return m.gate.pass(func() error { return m.InmemStore.DeleteRange(first, last) })
+	return m.write(func() error { return m.InmemStore.DeleteRange(first, last) })
 }
 
 func (m *mounted) Set(key, value []byte) error {
-	return m.gate.pass(func() error { return m.InmemStore.Set(key, value) })
+	return m.write(func() error { return m.InmemStore.Set(key, value) })
 }
 
 func (m *mounted) SetUint64(key []byte, value uint64) error {
-	return m.gate.pass(func() error { return m.InmemStore.SetUint64(key, value) })
+	return m.write(func() error { return m.InmemStore.SetUint64(key, value) })
 }
 
 // proposals wraps a leader's log so that a test can block proposals.

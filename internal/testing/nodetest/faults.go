@@ -121,6 +121,9 @@ func (c *Cluster) UnstallDisk(i int) {
 	c.members[i].writes.open()
 }
 
+// SlowDisk makes each write to node i's disk take d longer. It is safe for concurrent use.
+func (c *Cluster) SlowDisk(i int, d time.Duration) { c.members[i].disk.slowdown.Store(int64(d)) }
+
 // HoldProposals blocks node i's proposals before they reach the Raft log, as if the proposing
 // goroutine were not scheduled.
 func (c *Cluster) HoldProposals(i int) {

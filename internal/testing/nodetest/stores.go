@@ -37,6 +37,7 @@ type Store struct {
 	StoreConfig
 	data atomic.Pointer[arbiter.Memory]
 	plan atomic.Pointer[func(site string) faulty.Kind]
+	slow atomic.Int64 // a time.Duration; see Slow
 	// Observe, if set, is called as a request arrives.
 	Observe atomic.Pointer[func(arbiter.Store, faulty.Call)]
 }
@@ -51,6 +52,9 @@ func (s *Store) Wipe() { s.data.Store(arbiter.NewMemory()) }
 // request or response is lost waits for its deadline. A late write arrives within 10 s.
 func (s *Store) SetFault(f func(site string) faulty.Kind) { s.plan.Store(&f) }
 
+// Slow adds d to the round trip of each call.
+func (s *Store) Slow(d time.Duration) { s.slow.Store(int64(d)) }
+
 // Silence drops all requests until SetFault is called.
 func (s *Store) Silence() { s.SetFault(func(string) faulty.Kind { return faulty.LostRequest }) }
 
@@ -64,6 +68,7 @@ type storeLink struct {
 // call returns a store that applies the delay and the fault of one call.
 func (l storeLink) call() arbiter.Store {
 	trip := map[bool]time.Duration{true: l.Near, false: l.Far}[l.site == l.Site]
+	trip += time.Duration(l.slow.Load())
 	half := faulty.Delay(l.c.True, trip/2+rand.N(trip/20+1))
 	f := faulty.Fault{Before: half, After: half}
 	if plan := l.plan.Load(); plan != nil && *plan != nil {
