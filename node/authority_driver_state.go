@@ -112,7 +112,7 @@ func (a *authorityDriver) nodeState() authority.NodeState {
 	var counter uint32
 	a.fsm.View(func(t *table.Table) { f.Epoch, counter = t.Epoch(), t.Counter() })
 	f.Alive, f.HasLeader = a.dir.LiveNames(self.Name, root.Group)
-	f.QuorumLosses = slices.Concat(a.faults.QuorumLosses(), a.dir.QuorumLosses())
+	f.QuorumLosses = a.quorumLosses()
 	if shards := a.shards.Load(); shards != nil {
 		f.UnrenewedLeases = shards.HasUnrenewed(root.Params.MaxAwaitedTTL())
 	}
@@ -159,6 +159,18 @@ func (a *authorityDriver) quorumLost(servers []raft.Server) bool {
 		}
 	}
 	return lost > 0 && 2*lost >= raftgroup.Voters(servers)
+}
+
+// quorumLosses returns the latest losses of this node and of its peers.
+func (a *authorityDriver) quorumLosses() []authority.QuorumLoss {
+	return slices.Concat(a.faults.QuorumLosses(), a.dir.QuorumLosses())
+}
+
+// lostQuorumWithin reports whether any leader is known to have lost its quorum within the last d.
+func (a *authorityDriver) lostQuorumWithin(d time.Duration) bool {
+	since := a.clock.Now().Add(-d)
+
+	return slices.ContainsFunc(a.quorumLosses(), func(loss authority.QuorumLoss) bool { return since.Before(loss.At) })
 }
 
 // rootMembers returns the members that the root register should list, and the server IDs that it should

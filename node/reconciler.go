@@ -10,6 +10,7 @@ import (
 	"github.com/coordd/coordd/internal/identity"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/node/internal/directory"
+	"github.com/coordd/coordd/node/internal/faults"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 )
 
@@ -63,7 +64,7 @@ func (r *reconciler) step() (changed bool, err error) {
 	defer cancel()
 
 	servers := r.servers(g, root)
-	planned := planVoters(servers)
+	planned := planVoters(servers, r.driver.lostQuorumWithin(faults.Window))
 	voters := raftgroup.Voters(g.Servers())
 
 	for _, s := range servers {
@@ -118,6 +119,7 @@ func (r *reconciler) servers(g *group, root authority.Root) (all []serverState) 
 			s.reachable = true
 		} else {
 			s.peer, s.reachable = r.dir.Alive(id)
+			s.unstable = r.faults.LinkUnstable(member.Name)
 		}
 
 		all = append(all, s)

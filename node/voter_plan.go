@@ -16,6 +16,7 @@ type serverState struct {
 	self      bool
 	listed    bool // by the root register
 	reachable bool
+	unstable  bool // its link keeps failing
 }
 
 func (s serverState) votes() bool { return s.Suffrage == raft.Voter }
@@ -42,7 +43,11 @@ func (s serverState) voterRank() int {
 // If there are several sites, none gets more than half of the voters. The others then have enough logs for a survey
 // after its loss. An unreachable voter stays only if its whole site is unreachable. A partition thus changes nothing,
 // and the dead processes of a crash loop do not outvote the live ones.
-func planVoters(servers []serverState) []raft.ServerID {
+//
+// A link that keeps failing would move the votes back and forth, and a failure during a change costs a full grace
+// period. So a member with such a link gets no vote. And if the quorum was lost recently, every unreachable voter
+// stays, because the members of a site do not all reconnect at the same moment.
+func planVoters(servers []serverState, lostQuorum bool) []raft.ServerID {
 	siteReachable := map[string]bool{}
 	for _, s := range servers {
 		if s.reachable {
@@ -51,8 +56,16 @@ func planVoters(servers []serverState) []raft.ServerID {
 	}
 
 	eligible := slices.DeleteFunc(slices.Clone(servers), func(s serverState) bool {
-		partitionedVoter := s.votes() && !siteReachable[s.peer.Site]
-		return !s.stays() || !s.reachable && !partitionedVoter
+		if !s.stays() {
+			return true
+		}
+		if !s.votes() {
+			return !s.reachable || s.unstable
+		}
+
+		partitioned := lostQuorum || !siteReachable[s.peer.Site]
+
+		return !s.reachable && !partitioned
 	})
 
 	slices.SortStableFunc(eligible, func(a, b serverState) int { return cmp.Compare(a.voterRank(), b.voterRank()) })

@@ -34,6 +34,7 @@ type session struct {
 	info   leases.Info             // from the first response
 	on     func(leases.Event)      // may be nil
 	wake   chan struct{}           // wakes the sender; capacity 1
+	sent   chan struct{}           // wakes leaveIfStalled; capacity 1, or nil if that does not run
 	done   chan struct{}           // closed after err is set
 
 	balanced bool        // the link may lead through a load balancer

@@ -135,9 +135,12 @@ func (s *session) abandon(c *call) {
 	delete(s.inFlight, c.msg.Id)
 }
 
-func (s *session) wakeSender() {
+func (s *session) wakeSender() { signal(s.wake) }
+
+// signal wakes the receiver of c without blocking. c may be nil.
+func signal(c chan<- struct{}) {
 	select {
-	case s.wake <- struct{}{}:
+	case c <- struct{}{}:
 	default:
 	}
 }
@@ -175,6 +178,7 @@ func (s *session) sendQueued(limit int) {
 
 		// Send can block, and callers must be able to queue or abandon calls meanwhile.
 		s.mu.Unlock()
+		signal(s.sent)
 		err := s.stream.Send(msg)
 		s.mu.Lock()
 		if err != nil {

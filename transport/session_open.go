@@ -233,6 +233,11 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 		affordable := !r.manyClients() && !s.balanced
 		c.chooseStandby(s, standbys)
 		c.running.Go(func() { s.keepStandby(firstSession || affordable) })
+
+		if s.inFallbackMode() && s.domain == "" {
+			s.sent = make(chan struct{}, 1)
+			c.running.Go(s.leaveIfStalled)
+		}
 	}
 
 	// Under overload, a member guarantees only a few sessions to each connection of a client. Once
@@ -258,13 +263,16 @@ func (c *Conn) startSession(s *session, token string, standbys []string) bool {
 // return to that member. If all clients dialed the others at once, the handshakes could outlast leases.
 func policyChanged(err error) bool { return errors.Is(err, leases.CausePolicyChanged) }
 
+// gaveUp reports whether the client itself has ended a session with err.
+func gaveUp(err error) bool { return errs.IsAny(err, leases.ErrClosed, errStalled) }
+
 // sessionEnded records why s ended, for the next Open, and releases its link.
 func (c *Conn) sessionEnded(s *session, err error) {
 	l := s.link
 
 	// A client closes its session after a timeout. If the node is only busy, a new connection would
 	// queue behind all other handshakes. So the link stays until it times out again without any data.
-	closed := errors.Is(err, leases.ErrClosed)
+	closed := gaveUp(err)
 	if closed {
 		l.markAbandoned()
 	}
@@ -325,7 +333,7 @@ func (c *Conn) servingNodeLost(l *link, err error, dependsOnBalancer bool) {
 	// A leader hands over before it stops, so a loss of leadership also suggests a restart.
 	handedOver := errors.Is(err, leases.ErrNotLeader) && !dependsOnBalancer
 	switch {
-	case errors.Is(err, leases.ErrClosed):
+	case gaveUp(err):
 		c.reconnect.abandoned = l.addr
 	case errors.Is(err, leases.ErrUnavailable), handedOver:
 		c.reconnect.stopped = l.addr

@@ -189,8 +189,8 @@ func (s *session) keepStandby(soon bool) {
 			failures++
 		}
 
-		gaveUp := failures == maxStandbyDials && !postponed
-		if gaveUp && s.balanced && s.Err() == nil {
+		outOfDials := failures == maxStandbyDials && !postponed
+		if outOfDials && s.balanced && s.Err() == nil {
 			s.conn.cfg.Log.Warn("no standby connection, so leases can end if this member or its site goes silent: "+
 				"turn off the load balancer's session affinity, or add an address at another site",
 				"addr", dialAddr(s.link.addr))
@@ -211,12 +211,7 @@ func (s *session) awaitStandbyCheck(delay time.Duration) bool {
 		due = time.Now().Add(minStandbyRedial + rand.N(limit-minStandbyRedial))
 	}
 
-	select {
-	case <-time.After(time.Until(due)):
-		return true
-	case <-s.done:
-		return false
-	}
+	return s.sleep(time.Until(due))
 }
 
 // awaitStandbyLoss reports whether the standby is connected, and loses that connection within limit.

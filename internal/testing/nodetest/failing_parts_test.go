@@ -29,6 +29,8 @@ const (
 	trialTime = 90 * time.Second
 	// promptAcquire is the time within which an acquire counts as a success.
 	promptAcquire = time.Second
+	// maxTakeovers allows for the failbacks that are tried until their wait exceeds the fault's period.
+	maxTakeovers = 3
 )
 
 // trial is one run under a failing part.
@@ -66,7 +68,7 @@ func memberKinds() map[string]Config {
 
 // underFailingPart returns a scenario that checks service while a part fails. check may add to that.
 func underFailingPart(cfg Config, fail failingPart, check func(*trial)) scenario {
-	return scenario{config: cfg, run: func(c *Cluster) {
+	return scenario{config: cfg, cost: 3, run: func(c *Cluster) {
 		ctx, endFault := context.WithCancel(context.Background())
 		t := &trial{Cluster: c, ctx: ctx}
 		defer t.tasks.Wait()
@@ -96,6 +98,9 @@ func underFailingPart(cfg Config, fail failingPart, check func(*trial)) scenario
 		}
 		if check != nil {
 			check(t)
+		}
+		if n := t.takeovers(); n > maxTakeovers {
+			c.Violationf("got %d takeovers, want at most %d", n, maxTakeovers)
 		}
 
 		endFault()
@@ -185,6 +190,16 @@ func (p *probe) acquire() {
 	}
 
 	briefly(h.Release)
+}
+
+func (c *Cluster) takeovers() (n int) {
+	for _, transition := range c.Root().History {
+		if transition.Mode == authority.Fallback {
+			n++
+		}
+	}
+
+	return n
 }
 
 // wantRaftAgain requires a failback, and then an end of the reports, once the part is well.
@@ -422,13 +437,17 @@ func slowLeaderDisk(t *trial) {
 	delay := t.between(300*time.Millisecond, 1900*time.Millisecond)
 	t.Logf("a write of %s takes %v", t.Host(t.leader), delay)
 
-	t.tasks.Go(func() { // a disk that is not written shows no delay
+	t.keepWriting()
+	t.sometimes(func() { t.SlowDisk(t.leader, delay) }, func() { t.SlowDisk(t.leader, 0) })
+}
+
+// keepWriting acquires a lease every second, because a disk that is not written shows no delay.
+func (t *trial) keepWriting() {
+	t.tasks.Go(func() {
 		for t.sleep(time.Second) {
 			t.tasks.Go(t.probes[0].load)
 		}
 	})
-
-	t.sometimes(func() { t.SlowDisk(t.leader, delay) }, func() { t.SlowDisk(t.leader, 0) })
 }
 
 // load acquires and releases a lease without counting the result.

@@ -36,6 +36,8 @@ func (c *Cluster) journalCounts(at int) map[string]int {
 			switch n.Kind {
 			case node.EventAuthority:
 				counts[fmt.Sprintf("%s: %s in epoch %d, %s", n.Node, n.Mode, n.Epoch, n.Reason)]++
+			case node.EventFailing:
+				counts[fmt.Sprintf("%s: %s", n.Node, n.Reason)]++
 			default:
 				counts[fmt.Sprintf("%s: %s %s", n.Node, n.Kind, n.Lease)]++
 			}
