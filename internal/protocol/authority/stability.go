@@ -98,8 +98,9 @@ func (m *Machine) trackTerm(now clock.Instant, node *NodeState) {
 // trackTakeovers follows the root register from its current version to next, and counts the
 // takeovers in a row. It must run before trackFailback, which moves failbackFrom.
 func (m *Machine) trackTakeovers(now clock.Instant, next *Root) {
-	// An operator's request, or a planned switch, ends the series.
-	if next.Failback.Requested || next.Pinned || next.latestReason() == Handover {
+	// An operator's request, a planned switch or a forced takeover ends the series.
+	reason := next.latestReason()
+	if next.Failback.Requested || next.Pinned || reason == Handover || reason == Forced {
 		m.takeovers = 0
 		return
 	}

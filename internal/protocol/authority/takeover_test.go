@@ -303,6 +303,26 @@ func TestForceExpiresDuringArbiterOutage(t *testing.T) {
 	}
 }
 
+// RequestFailback could not end that wait, because it applies only after an automatic takeover.
+func TestNoStabilityWaitAfterForcedTakeover(t *testing.T) {
+	w := newHarness(t)
+	w.raftRoot()
+	d := w.node("d").asFollower()
+	d.run()
+	d.takeovers = 1 // from an earlier outage
+
+	d.Force(w.now, true)
+	for range 2 {
+		w.advance(takeoverDelay)
+		d.run()
+	}
+	w.wantMode(Fallback, 4)
+
+	if got := d.StabilityWait(w.now); got != 0 {
+		t.Errorf("got a wait of %v, want none", got)
+	}
+}
+
 func TestForceEndsWhenTheRootIsWritten(t *testing.T) {
 	w := newHarness(t)
 	w.raftRoot()
