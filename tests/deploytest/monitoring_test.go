@@ -91,6 +91,12 @@ const (
 	expiringClient = expiringMetric + `{kind="client",name="billing"}`
 )
 
+// failingMetric has series only while a part fails, and for up to a minute afterwards.
+const (
+	failingMetric = "coordd_failing_part"
+	failingLink   = failingMetric + `{kind="link",name="between aws and azure"}`
+)
+
 const (
 	jobsCurrent = `coordd_jobs_current{}`
 	jobOverdue  = `coordd_job_overdue{lease="billing"}`
@@ -160,6 +166,13 @@ func TestAlerts(t *testing.T) {
 			},
 		},
 		{fire: "Takeover", one: series{`coordd_authority_changes_total{reason="takeover"}`: "0x4 1x200"}},
+		{
+			name: "unstable quorum", fire: "Takeover",
+			one: series{`coordd_authority_changes_total{reason="unstable"}`: "0x4 1x200"},
+		},
+		{fire: "PartFailing", one: series{failingLink: "_x14 1x200"}},
+		{name: "link fails now and then", fire: "PartFailing", one: series{failingLink: strings.Repeat("1 stale ", 20)}},
+		{name: "link fails for two minutes", at: "19m", one: series{failingLink: "_x14 1 1 1 stale"}},
 		{fire: "AuthorityRenewalLate", both: series{`coordd_window_remaining_seconds{}`: "4.9x4 2x200"}},
 		{
 			fire: "ArbiterUnreachable", one: series{
@@ -329,8 +342,8 @@ func TestAlertAndDashboardQueries(t *testing.T) {
 		for _, m := range selector.FindAllStringSubmatch(strings.Join(queries, "\n"), -1) {
 			for reason := range strings.SplitSeq(m[2], "|") {
 				pattern := `(?m)^` + m[1] + `[ {].*` + reason
-				if m[1] != "coordd_cluster" && m[1] != expiringMetric && !regexp.MustCompile(pattern).Match(body) &&
-					!slices.Contains(missing, pattern) {
+				expected := m[1] != "coordd_cluster" && m[1] != expiringMetric && m[1] != failingMetric
+				if expected && !regexp.MustCompile(pattern).Match(body) && !slices.Contains(missing, pattern) {
 					missing = append(missing, pattern)
 				}
 			}

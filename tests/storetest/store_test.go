@@ -91,7 +91,7 @@ func runTransitions(c *cluster) {
 	c.waitForMode(authority.Fallback)
 	verify("takeover")
 	c.start(leader)
-	c.waitForMode(authority.Raft)
+	c.handOver(authority.Raft) // an automatic failback would first wait for a stable leader
 	verify("failback")
 	c.handOver(authority.Fallback)
 	verify("handover")

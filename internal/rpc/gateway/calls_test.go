@@ -229,7 +229,7 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 			name: "status", method: "GET", path: "/v1/status", want: &coorddv1.StatusRequest{},
 			response: &coorddv1.StatusResponse{Cluster: &coorddv1.ClusterStatus{Node: "n1", Serving: true}},
 			responseJSON: `{"cluster":{"cluster":"","node":"n1","version":"","leader":"","leader_address":"","serving":true,"state":"","term":"0","epoch":0,"revision":"0",` +
-				`"leases":"0","waiters":"0","election_timeout_ms":0,"members":[],"authority":null,"drills":false,"job_state":null,"renew_error":"","domains":[],"other_full_quotas":[],"unjoined":[],"feature_level":0,"expiring_certificates":[]},"lease":null,"verdict":null}`,
+				`"leases":"0","waiters":"0","election_timeout_ms":0,"members":[],"authority":null,"drills":false,"job_state":null,"renew_error":"","domains":[],"other_full_quotas":[],"unjoined":[],"feature_level":0,"expiring_certificates":[],"failing_parts":[]},"lease":null,"verdict":null}`,
 		},
 		{
 			name: "status with an arbiter", method: "GET", path: "/v1/status", want: &coorddv1.StatusRequest{},
@@ -243,7 +243,7 @@ func TestEveryCallMapsToJSON(t *testing.T) {
 			responseJSON: `{"cluster":{"cluster":"","node":"","version":"","leader":"","leader_address":"","serving":false,"state":"","term":"0","epoch":0,"revision":"0",` +
 				`"leases":"0","waiters":"0","election_timeout_ms":0,"members":[],"authority":{"mode":"fallback","epoch":2,"raft_epoch":1,"group":"","owner":"","owner_term":"0","sequence":"0",` +
 				`"takeover_candidates":["n1"],"ttl_ceiling_ms":0,"grace_done":false,"grace_remaining_ms":7,"pinned":false,"lease_ms":0,"max_clock_drift":0.01,"window_remaining_ms":0,"window_source":"","arbiter":null,"shards":null,` +
-				`"history":[{"epoch":2,"mode":"fallback","node":"n1","reason":"takeover","at_unix_ms":"1767225600000"}],"partitioned":[],"rebootstrap_wait":"","failback_wait":"","failback_next_step":"","runs_paused":false,"arbiter_id":"","any_arbiter_id":false,"holder_wait_ms":0,"ephemeral":false,"candidates_dead":false},"drills":false,"job_state":null,"renew_error":"","domains":[],"other_full_quotas":[],"unjoined":[],"feature_level":0,"expiring_certificates":[]},"lease":null,"verdict":null}`,
+				`"history":[{"epoch":2,"mode":"fallback","node":"n1","reason":"takeover","at_unix_ms":"1767225600000"}],"partitioned":[],"rebootstrap_wait":"","failback_wait":"","failback_next_step":"","runs_paused":false,"arbiter_id":"","any_arbiter_id":false,"holder_wait_ms":0,"ephemeral":false,"candidates_dead":false,"stability_wait_ms":0},"drills":false,"job_state":null,"renew_error":"","domains":[],"other_full_quotas":[],"unjoined":[],"feature_level":0,"expiring_certificates":[],"failing_parts":[]},"lease":null,"verdict":null}`,
 		},
 		{
 			name: "status of a lease", method: "GET", path: "/v1/status?name=a",

@@ -145,6 +145,9 @@ func (c *Cluster) restartSite(site string) {
 	}
 }
 
+// stableLeader is how long a leader must last before the first automatic failback.
+const stableLeader = 25 * time.Second
+
 func TestReturningSiteDoesNotDelayItsJob(t *testing.T) {
 	large(t)
 	for _, ttl := range []time.Duration{leases.DefaultTTL, authority.DefaultCeiling} {
@@ -156,6 +159,7 @@ func TestReturningSiteDoesNotDelayItsJob(t *testing.T) {
 
 				time.Sleep(c.between(4*time.Second, 15*time.Second))
 				c.restartSite(lost)
+				stable := time.Now().Add(stableLeader)
 
 				granted := <-standby
 				if took, limit := granted.Sub(fault), ttl+5*time.Second; took > limit {
@@ -163,8 +167,8 @@ func TestReturningSiteDoesNotDelayItsJob(t *testing.T) {
 				}
 
 				c.WaitMode(authority.Raft)
-				if took := time.Since(granted); took > 10*time.Second {
-					c.Violationf("the failback came %v after the lease had expired", took)
+				if took := min(time.Since(granted), time.Since(stable)); took > 10*time.Second {
+					c.Violationf("the failback came %v after the lease had expired and Raft was stable", took)
 				}
 			}})
 		})
@@ -179,7 +183,7 @@ func TestLongLeaseDoesNotDelayTheFailback(t *testing.T) {
 		c.WaitMode(authority.Fallback)
 
 		c.restartSite(lost)
-		time.Sleep(15 * time.Second)
+		time.Sleep(stableLeader + 15*time.Second)
 
 		if mode := c.Root().Mode; mode != authority.Raft {
 			c.Violationf("the cluster is still in %s mode", mode)
@@ -190,10 +194,11 @@ func TestLongLeaseDoesNotDelayTheFailback(t *testing.T) {
 func TestOperatorEndsTheWaitForHolders(t *testing.T) {
 	large(t)
 	explore(t, scenario{config: TwoSites(), cost: 3, run: func(c *Cluster) {
-		lost, _ := c.crashWithHolder(authority.DefaultCeiling)
+		// Only a long TTL outlasts the wait for a stable leader.
+		lost, _ := c.crashWithHolder(time.Minute)
 		c.WaitMode(authority.Fallback)
 		c.restartSite(lost)
-		time.Sleep(20 * time.Second)
+		time.Sleep(stableLeader + 15*time.Second)
 
 		for i := range c.Size() {
 			if text := fmt.Sprint(c.verdictAt(c.Addr(i))); !strings.Contains(text, "is renewed or expires") {

@@ -301,6 +301,7 @@ func testPythonWorkerBillsEachDateOnce(t *testing.T) {
 	b.succeeds("attempt 2")
 	j.startNormal(west, "2026-12-01").skips()
 	q.start(0, 1)
+	q.failBack(2)
 	q.waitHealthy("the site is back")
 
 	t.Log("every member restarts without its state, and the holder reclaims its lease")

@@ -211,6 +211,7 @@ func TestCronRunsEachTimeOnce(t *testing.T) {
 	k.progress("the holder's site is lost")
 	q.start(2*site, 2*site+1)
 	k.start(site)
+	q.failBack(2 * (1 - site))
 	q.waitHealthy("the site is back")
 
 	k.stop()

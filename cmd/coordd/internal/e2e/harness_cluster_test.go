@@ -233,6 +233,15 @@ func (c *cluster) kill(members ...int) {
 	}
 }
 
+// failBack asks a member for Raft mode, as an operator would. An automatic failback would first wait
+// for the leader to prove stable. It needs the option adminSockets.
+func (c *cluster) failBack(i int) {
+	c.t.Helper()
+	eventually(c.t, c.waitTimeout, "an operator's failback succeeds", func() bool {
+		return command(c.t, "authority", "failover", "--to", "raft", "--admin-socket", c.socket(i)).code == 0
+	})
+}
+
 // pause suspends the members. Their connections stay open, so their peers see only silence.
 func (c *cluster) pause(members ...int) {
 	c.t.Helper()

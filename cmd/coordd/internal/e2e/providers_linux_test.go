@@ -164,6 +164,7 @@ func (l providerLoss) test(t *testing.T) {
 	if l.wiped {
 		c.arbiterCommand("add", lost.url)
 	}
+	c.failBack(slices.Index(c.nodes, others[0]))
 	c.waitRedundant()
 	c.bill(nodes, "tuesday")
 	c.wantRunning(jobs, time.Now().Add(tier.Size(0, leases.DefaultTTL)))
@@ -219,6 +220,7 @@ func testOperatorContinuesWithOneOfTwoStores(t *testing.T) {
 		t.Errorf("got %+v from the site that returned, want the lease to be held", got)
 	}
 	c.arbiterCommand("add", east.url, "--yes")
+	c.failBack(slices.Index(c.nodes, westNodes[0]))
 	c.waitRedundant()
 	c.bill(eastNodes, "tuesday")
 	c.wantRunning(jobs, time.Now().Add(tier.Size(0, leases.DefaultTTL)))

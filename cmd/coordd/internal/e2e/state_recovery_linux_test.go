@@ -218,6 +218,7 @@ func testJobResumesAfterSiteLoss(t *testing.T) {
 	}
 
 	q.start(0, 1)
+	q.failBack(2)
 	q.waitHealthy("the lost site is back")
 	q.waitReady()
 	os.Remove(filepath.Join(gates, "100"))
@@ -381,6 +382,7 @@ func testJobSavesAtOneSiteWithDisks(t *testing.T) {
 	q.countRun(0, 0, "4\n", "")
 
 	// Without the arbiter, a restore cannot rule out a loss. Only explicit flags accept that.
+	q.failBack(0)
 	q.waitHealthy("both sites are back")
 	q.waitReady()
 	q.countRun(0, 0, "5\n", "", "--confirm", "all")

@@ -39,14 +39,12 @@ func (q *cluster) wantChanges(want ...authority.Reason) {
 	}
 }
 
-// Neither site has a quorum. Nothing is granted until one reaches the arbiter and takes over. After
-// healing, the original Raft group resumes.
-func testSiteSplitFailsOverAndBack(t *testing.T) {
-	at := arbiterTable(t, quickSettings...)
-	config := twoSites(t, at)
+// Nothing is granted while neither site has a quorum or reaches the arbiter. This needs a cluster of its
+// own, because a second split would make the quorum unstable.
+func testShortTotalPartitionPausesGrants(t *testing.T) {
+	config := twoSites(t, arbiterTable(t, quickSettings...))
 	config.rebootstrapAfter = time.Minute // never, in this test
 	q := startCluster(t, config)
-	_, before := q.leader()
 	b := startFencedWorkload(q)
 	b.waitGrants("the cluster serves")
 
@@ -61,6 +59,21 @@ func testSiteSplitFailsOverAndBack(t *testing.T) {
 	q.waitHealthy("after healing")
 	b.waitGrants("leases are granted as before")
 	b.requireLongLivedHolder("after a short total partition")
+
+	q.checkAlive()
+	b.finish(q)
+}
+
+// Neither site has a quorum, and the one that reaches the arbiter takes over. After healing, the
+// original Raft group resumes without an operator.
+func testSiteSplitFailsOverAndBack(t *testing.T) {
+	at := arbiterTable(t, quickSettings...)
+	config := twoSites(t, at)
+	config.rebootstrapAfter = time.Minute // never, in this test
+	q := startCluster(t, config)
+	_, before := q.leader()
+	b := startFencedWorkload(q)
+	b.waitGrants("the cluster serves")
 
 	q.network.partition(eastNodes, westNodes...)
 	q.network.partition(westNodes, theArbiter)

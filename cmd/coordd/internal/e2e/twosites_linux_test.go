@@ -28,6 +28,7 @@ func TestTwoSites(t *testing.T) {
 		testRestoreNeedsCompleteRead(t)
 	})
 	for name, test := range map[string]func(*testing.T){
+		"ShortTotalPartitionPausesGrants":   testShortTotalPartitionPausesGrants,
 		"SiteSplitFailsOverAndBack":         testSiteSplitFailsOverAndBack,
 		"LongSiteSplitNeedsForce":           testLongSiteSplitNeedsForce,
 		"JobResumesAfterSiteLoss":           testJobResumesAfterSiteLoss,
