@@ -246,6 +246,7 @@ type Health struct {
 	Reachable bool   // whether the last call succeeded
 	RoundTrip time.Duration
 	Errors    uint64 // total number of failed calls
+	SlowCalls uint64 // total number of calls that succeeded after more than a second; set only in Stores
 	Err       error  // the last error; nil while the store is reachable
 
 	// ID is that of an arbiter from package replicated, if known. AnyID means that the node requires none.

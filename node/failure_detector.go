@@ -36,12 +36,12 @@ type failure struct {
 
 // run samples the stores, and records each part that begins to fail, until the node stops.
 func (d *failureDetector) run() {
-	storeErrors := map[string]uint64{}
+	badCalls := map[string]uint64{}
 
 	var known []FailingPart
 	for d.ctx.Err() == nil {
 		d.pause(d.cfg.ElectionTimeout)
-		d.sampleStores(storeErrors)
+		d.sampleStores(badCalls)
 
 		// Only the observer records a failure, so that the journal has it once.
 		var current []FailingPart
@@ -58,17 +58,15 @@ func (d *failureDetector) run() {
 	}
 }
 
-// sampleStores reports each store that works, but is slow or has failed since the last call. One that
-// stays down is a problem of its own. errors holds each store's count at that call.
-func (d *failureDetector) sampleStores(errors map[string]uint64) {
+// sampleStores reports each store that works, but has failed or been slow since it was last seen
+// working. One that stays down is a problem of its own. badCalls holds each store's count from then.
+func (d *failureDetector) sampleStores(badCalls map[string]uint64) {
 	for _, store := range d.stores() {
-		failed := store.Errors > errors[store.Store]
-		slow := store.RoundTrip > d.driver.durations().RequestTimeout
-		if store.Reachable && (failed || slow) {
+		count := store.Errors + store.SlowCalls
+		if store.Reachable && count > badCalls[store.Store] {
 			d.faults.StoreRecovered(store.Store)
+			badCalls[store.Store] = count
 		}
-
-		errors[store.Store] = store.Errors
 	}
 }
 

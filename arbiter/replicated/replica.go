@@ -20,6 +20,8 @@ const (
 	refreshInterval = 5 * time.Second
 	// logInterval is the shortest time between two warnings about one store.
 	logInterval = time.Minute
+	// slowCall is the time beyond which a request counts in Health.SlowCalls.
+	slowCall = time.Second
 )
 
 // Replica is one store of an arbiter, such as a DynamoDB table. Store and Name are required.
@@ -73,6 +75,7 @@ type replica struct {
 
 	roundTrip   time.Duration // of the last request that got a response
 	errors      uint64        // failed requests
+	slowCalls   uint64        // requests that got a response after slowCall
 	read, write result
 
 	// A loss of data counts until the store gets a new ID (marker.Self), as it does when it is
@@ -123,10 +126,13 @@ func (r *replica) observe(ctx context.Context, last *result, start time.Time, er
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	if err == nil {
-		r.roundTrip = time.Since(start)
-	} else {
+	if err != nil {
 		r.errors++
+	} else {
+		r.roundTrip = time.Since(start)
+		if r.roundTrip > slowCall {
+			r.slowCalls++
+		}
 	}
 
 	if start.Before(last.start) {
@@ -315,6 +321,7 @@ func (r *replica) health() arbiter.Health {
 	health.Site = r.Site
 	health.RoundTrip = r.roundTrip
 	health.Errors = r.errors
+	health.SlowCalls = r.slowCalls
 	health.Err = r.errLocked()
 	health.Reachable = health.Err == nil
 

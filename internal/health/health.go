@@ -151,10 +151,24 @@ func (v view) verdict() *coorddv1.Verdict {
 		}
 	}
 
-	switch {
-	case !v.granting:
+	if !v.granting {
 		return &coorddv1.Verdict{Health: Unavailable, Problems: problems}
-	case a != nil && a.Pinned:
+	}
+
+	problems = append(problems, v.fallbackProblems()...)
+	if len(problems) > 0 {
+		return &coorddv1.Verdict{Health: Degraded, Problems: problems}
+	}
+
+	return &coorddv1.Verdict{Health: Healthy}
+}
+
+// fallbackProblems says why the cluster is in fallback mode, if it is.
+func (v view) fallbackProblems() (problems problemList) {
+	a := v.Authority
+
+	switch {
+	case a.GetPinned():
 		problems.add("an operator pinned the cluster in fallback mode",
 			"run coordd authority failover --to raft when the maintenance is done")
 	case a.GetFailbackWait() != "":
@@ -168,10 +182,9 @@ func (v view) verdict() *coorddv1.Verdict {
 			fmt.Sprintf("wait up to %ds for the automatic failback", (a.HolderWaitMs+999)/1000))
 	case a != nil && v.mode() == authority.Fallback:
 		problems.add("in fallback mode, so every lease depends on the arbiter", v.failbackStep())
-	case len(problems) == 0:
-		return &coorddv1.Verdict{Health: Healthy, Problems: problems}
 	}
-	return &coorddv1.Verdict{Health: Degraded, Problems: problems}
+
+	return problems
 }
 
 // joinProblems lists the processes that run but cannot take their place in the cluster.

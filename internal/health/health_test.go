@@ -2,6 +2,7 @@ package health
 
 import (
 	"fmt"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -300,6 +301,25 @@ func TestMissingMembersThreatenAndThenBlockCheckpoints(t *testing.T) {
 		}
 		if strings.Count(got, "checkpoints") != min(len(want), 1) || !strings.Contains(got, want) {
 			t.Errorf("%s: got %q, want %q", members, got, want)
+		}
+	}
+}
+
+func TestFailingLinkExplainsFallbackMode(t *testing.T) {
+	c := cluster(twoClouds, threeStores)
+	c.Authority.Mode = "fallback"
+	c.Authority.GraceDone = true
+	c.Authority.StabilityWaitMs = 41_200
+	c.FailingParts = []*coorddv1.FailingPart{{Kind: PartLink, Cause: "the link to n2 keeps failing"}}
+
+	v := Assess(c)
+	if v.Health != Degraded || len(v.Problems) != 2 {
+		t.Fatalf("got %v, want a degraded cluster with two problems", v)
+	}
+
+	for i, want := range []string{"the link to n2 keeps failing.*packet loss", "proved stable.*wait 42s"} {
+		if got := v.Problems[i].String(); !regexp.MustCompile(want).MatchString(got) {
+			t.Errorf("got %q, want %q", got, want)
 		}
 	}
 }

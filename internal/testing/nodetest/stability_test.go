@@ -97,7 +97,7 @@ func TestStatusNamesAFailingFollowerOrStore(t *testing.T) {
 	t.Run("store", func(t *testing.T) {
 		fail := func(t *trial) {
 			store := t.Store(2)
-			t.alternate(period{time.Second, 5 * time.Second}, store.Silence, func() { store.SetFault(nil) })
+			t.alternate(period{2 * time.Second, 5 * time.Second}, store.Silence, func() { store.SetFault(nil) })
 		}
 
 		explore(t, underFailingPart(cfg, fail, func(t *trial) {
