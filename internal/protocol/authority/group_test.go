@@ -164,6 +164,27 @@ func TestRebootstrapTiming(t *testing.T) {
 	}
 }
 
+func TestTurnsStayApartWhileTheFailbackWaits(t *testing.T) {
+	for turn, alive := range [][]string{{"b", "c"}, {"a", "b", "c"}} {
+		w := newHarness(t)
+		w.fallbackRoot()
+		b := w.node("b").asFollower()
+		b.state.Alive = alive
+		b.run()
+
+		b.takeovers = 3
+		due := w.now.Add(b.StabilityWait(w.now) + time.Duration(turn)*rebootstrapAfter)
+
+		for w.now < due.Add(-lease) {
+			none[FormGroup](t, b.run())
+			w.now = b.wake
+		}
+
+		w.now = due
+		find[FormGroup](t, b.run())
+	}
+}
+
 func TestLeaderResetsRebootstrapTimer(t *testing.T) {
 	w := newHarness(t)
 	w.fallbackRoot()

@@ -49,6 +49,11 @@ func (m *Machine) trackLeaderless(now clock.Instant) {
 
 	// Start the wait, unless it is running. notLeaderless is later than every instant.
 	m.leaderlessSince = min(m.leaderlessSince, now)
+
+	// Only the first turn may pass while the failback waits, or all nodes would form groups at its end.
+	if m.failbackDeferred(now) {
+		m.leaderlessSince = max(m.leaderlessSince, now.Add(-m.cfg.RebootstrapAfter))
+	}
 }
 
 // groupAbandoned reports whether the group has been leaderless long enough for this node to replace
