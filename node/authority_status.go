@@ -100,8 +100,9 @@ func (s *AuthorityStatus) proto() *coorddv1.Authority {
 		WindowRemainingMs: uint32(s.WindowRemaining.Milliseconds()), WindowSource: string(s.windowSource),
 		Partitioned: s.Partitioned, RebootstrapWait: s.RebootstrapWait, FailbackWait: s.FailbackWait,
 		Arbiter: healthProto(s.Arbiter), RunsPaused: s.RunsPaused, HolderWaitMs: uint32(s.HolderWait.Milliseconds()),
-		Ephemeral: r.Ephemeral, CandidatesDead: s.candidatesDead, StabilityWaitMs: uint32(s.StabilityWait.Milliseconds()),
-		Shards: &coorddv1.Shards{Count: r.Params.Shards.Count, Bytes: r.Params.Shards.Bytes},
+		Ephemeral: r.Ephemeral, CandidatesDead: s.candidatesDead,
+		StabilityWaitMs: uint32(s.StabilityWait.Milliseconds()),
+		Shards:          &coorddv1.Shards{Count: r.Params.Shards.Count, Bytes: r.Params.Shards.Bytes},
 	}
 	if !r.Group.IsZero() {
 		p.Group = r.Group.String()

@@ -214,7 +214,8 @@ func (d *failureDetector) failingStores() (failing []failure) {
 // quorumLossesProto encodes a member's losses by their ages, because clocks cannot be compared.
 func quorumLossesProto(losses []authority.QuorumLoss, now clock.Instant) (encoded []*peerv1.QuorumLoss) {
 	for _, loss := range losses {
-		encoded = append(encoded, &peerv1.QuorumLoss{AgeMs: uint64(now.Sub(loss.At).Milliseconds()), Silent: loss.Silent})
+		age := now.Sub(loss.At)
+		encoded = append(encoded, &peerv1.QuorumLoss{AgeMs: uint64(age.Milliseconds()), Silent: loss.Silent})
 	}
 
 	return encoded

@@ -54,7 +54,9 @@ func (ms *membership) successorWithBetterDisk(g *group) (directory.Peer, bool) {
 	}
 
 	// The nearest one keeps the latency of most clients as it is.
-	return slices.MinFunc(successors, func(a, b directory.Peer) int { return cmp.Compare(a.RoundTrip, b.RoundTrip) }), true
+	byRoundTrip := func(a, b directory.Peer) int { return cmp.Compare(a.RoundTrip, b.RoundTrip) }
+
+	return slices.MinFunc(successors, byRoundTrip), true
 }
 
 func (ms *membership) leaveSlowDisk(g *group, successor directory.Peer) {

@@ -171,7 +171,7 @@ func TestAlerts(t *testing.T) {
 			one: series{`coordd_authority_changes_total{reason="unstable"}`: "0x4 1x200"},
 		},
 		{fire: "PartFailing", one: series{failingLink: "_x14 1x200"}},
-		{name: "link fails now and then", fire: "PartFailing", one: series{failingLink: strings.Repeat("1 stale ", 20)}},
+		{name: "rare link failures", fire: "PartFailing", one: series{failingLink: strings.Repeat("1 stale ", 20)}},
 		{name: "link fails for two minutes", at: "19m", one: series{failingLink: "_x14 1 1 1 stale"}},
 		{fire: "AuthorityRenewalLate", both: series{`coordd_window_remaining_seconds{}`: "4.9x4 2x200"}},
 		{
