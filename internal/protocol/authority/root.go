@@ -142,8 +142,8 @@ func (p Params) Lease() time.Duration { return time.Duration(p.LeaseMs) * time.M
 // MinGrace returns the minimum grace period, which is the lower limit of the TTL ceiling.
 func (p Params) MinGrace() time.Duration { return time.Duration(p.MinGraceMs) * time.Millisecond }
 
-// MaxAwaitedTTL returns the longest TTL of the leases that a failback waits for (V35). It is
-// limited because all leases depend on the arbiter meanwhile.
+// MaxAwaitedTTL returns the longest TTL of the leases that fallback mode lasts for (V35, V38).
+// It is limited because all leases depend on the arbiter meanwhile.
 func (p Params) MaxAwaitedTTL() time.Duration { return 2 * p.MinGrace() }
 
 // Owner is the leader that last wrote the root register, or the node that took over.

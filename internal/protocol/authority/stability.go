@@ -35,9 +35,10 @@ const maxStableDoublings = 4
 
 // StabilityPeriod returns the time within which two losses make the quorum unstable, which is also
 // how long it then stays so. It exceeds the longest TTL by enough that a lease can expire between
-// any losses that are further apart.
+// any losses that are further apart. Very long TTLs do not count, or one such lease would turn
+// losses from long ago into a takeover.
 func (m *Machine) StabilityPeriod() time.Duration {
-	return m.root.Ceiling() + m.durations.StabilityMargin
+	return min(m.root.Ceiling(), m.root.Params.MaxAwaitedTTL()) + m.durations.StabilityMargin
 }
 
 // Instability returns the latest loss of the quorum, and whether the quorum is unstable.

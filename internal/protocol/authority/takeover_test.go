@@ -303,6 +303,24 @@ func TestForceExpiresDuringArbiterOutage(t *testing.T) {
 	}
 }
 
+func TestLongTTLDoesNotReviveOldQuorumLosses(t *testing.T) {
+	w := newHarness(t)
+	w.raftRoot()
+	d := w.node("d").asFollower()
+
+	for range 2 {
+		d.state.QuorumLosses = append(d.state.QuorumLosses, QuorumLoss{At: w.now, Leader: "a"})
+		w.advance(3 * time.Minute)
+	}
+
+	w.put(func(r *Root) { r.CeilingMs = 300_000 })
+	d.run()
+
+	if _, unstable := d.Instability(w.now); unstable {
+		t.Error("the quorum is unstable three minutes after its last loss")
+	}
+}
+
 // RequestFailback could not end that wait, because it applies only after an automatic takeover.
 func TestNoStabilityWaitAfterForcedTakeover(t *testing.T) {
 	w := newHarness(t)
