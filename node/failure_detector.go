@@ -2,6 +2,7 @@ package node
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -64,7 +65,7 @@ func (d *failureDetector) sampleStores(badCalls map[string]uint64) {
 	for _, store := range d.stores() {
 		count := store.Errors + store.SlowCalls
 		if store.Reachable && count > badCalls[store.Store] {
-			d.faults.StoreRecovered(store.Store)
+			d.faults.StoreRecovered(strings.ToValidUTF8(store.Store, "?"))
 			badCalls[store.Store] = count
 		}
 	}
@@ -83,7 +84,7 @@ func (d *failureDetector) stores() []arbiter.Health {
 // parts returns the failing parts that this node knows of. Each kind and name appears once.
 func (d *failureDetector) parts() (parts []FailingPart) {
 	for _, f := range d.failures() {
-		if !slices.Contains(parts, f.FailingPart) {
+		if !slices.Contains(parts, f.FailingPart) { // a restarted member may be known twice
 			parts = append(parts, f.FailingPart)
 		}
 	}
@@ -102,19 +103,12 @@ func (d *failureDetector) failingLinks() []failure {
 
 	var loss authority.QuorumLoss
 	var unstable bool
-	var period time.Duration
 	if d.driver.inUse() {
-		d.driver.view(func(m *authority.Machine, now clock.Instant) {
-			loss, unstable = m.Instability(now)
-			period = m.StabilityPeriod()
-		})
+		d.driver.view(func(m *authority.Machine, now clock.Instant) { loss, unstable = m.Instability(now) })
 	}
 
 	if unstable {
-		part := failingLink(loss.Leader, loss.Silent, sites)
-		part.Cause += fmt.Sprintf(", so the cluster prefers fallback mode until it has worked for %v", period)
-
-		return []failure{{part, loss.Leader}}
+		return []failure{{failingLink(loss.Leader, loss.Silent, sites), loss.Leader}}
 	}
 
 	var stalling []string
@@ -197,15 +191,24 @@ func (d *failureDetector) slowDisks() (slow []failure) {
 	return slow
 }
 
+// failingStores says for which members each store fails, which tells a failing store from a failing link to it.
 func (d *failureDetector) failingStores() (failing []failure) {
-	for _, store := range d.stores() {
-		if !d.faults.StoreUnstable(store.Store) {
-			continue
-		}
+	self := directory.Peer{Name: d.cfg.Name, UnstableStores: d.faults.UnstableStores()}
 
-		name := strings.ToValidUTF8(store.Store, "?")
-		cause := fmt.Sprintf("a store of the arbiter (%s) keeps failing or is slow for %s", name, d.cfg.Name)
-		failing = append(failing, failure{FailingPart{Kind: health.PartStore, Name: name, Cause: cause}, d.cfg.Name})
+	affected := map[string][]string{}
+	for _, member := range append(d.dir.Reachable(), self) {
+		for _, store := range member.UnstableStores {
+			affected[store] = append(affected[store], member.Name)
+		}
+	}
+
+	for _, store := range slices.Sorted(maps.Keys(affected)) {
+		members := affected[store]
+		slices.Sort(members)
+
+		cause := fmt.Sprintf("a store of the arbiter (%s) keeps failing or is slow for %s",
+			store, strings.Join(members, ", "))
+		failing = append(failing, failure{FailingPart{Kind: health.PartStore, Name: store, Cause: cause}, members[0]})
 	}
 
 	return failing

@@ -132,6 +132,7 @@ func (p *peerServer) Hello(_ context.Context, req *peerv1.HelloRequest) (*peerv1
 		ArbiterRoundTripUs: uint32(p.clientCalls.FastestRoundTrip().Microseconds()),
 		DiskDelayMs:        uint32(p.faults.DiskDelay().Milliseconds()),
 		QuorumLosses:       quorumLossesProto(p.faults.QuorumLosses(), p.clock.Now()),
+		UnstableStores:     p.faults.UnstableStores(),
 	}
 	if cluster.IsZero() && !self.Cluster.IsZero() { // the caller is about to join
 		resp.ProofKey = self.ProofKey[:]

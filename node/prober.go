@@ -233,6 +233,7 @@ func (pr *prober) recordRoundTrip(resp *peerv1.HelloResponse, roundTrip time.Dur
 		e.ClockBase, e.AgreedClockBase = pr.baseOf(resp.GetNowUnixMs()), pr.baseOf(resp.GetAgreedUnixMs())
 		e.Settings, e.DataDirError = resp.GetSettings(), resp.GetDataDirError()
 		e.DiskDelay = time.Duration(resp.GetDiskDelayMs()) * time.Millisecond
+		e.UnstableStores = resp.GetUnstableStores()
 		e.QuorumLosses = quorumLossesOf(resp, e.LastContact.Add(-roundTrip))
 		if resp.GetAcceptingEpoch() != 0 && resp.GetLeaderId() == e.ID {
 			e.GrantingAt = e.LastContact

@@ -166,6 +166,8 @@ func (v view) verdict() *coorddv1.Verdict {
 // fallbackProblems says why the cluster is in fallback mode, if it is.
 func (v view) fallbackProblems() (problems problemList) {
 	a := v.Authority
+	linkFails := slices.ContainsFunc(v.FailingParts, func(p *coorddv1.FailingPart) bool { return p.Kind == PartLink })
+	stableIn := (a.GetStabilityWaitMs() + 999) / 1000
 
 	switch {
 	case a.GetPinned():
@@ -174,9 +176,9 @@ func (v view) fallbackProblems() (problems problemList) {
 	case a.GetFailbackWait() != "":
 		problems.add("in fallback mode, and failback is postponed: "+a.FailbackWait,
 			cmp.Or(a.FailbackNextStep, checkArbiter))
-	case v.Leader != "" && a.GetStabilityWaitMs() > 0:
-		problems.add("in fallback mode until the Raft leader has proved stable",
-			fmt.Sprintf("wait %ds or more for the automatic failback", (a.StabilityWaitMs+999)/1000))
+	case stableIn > 0 && (v.Leader != "" || linkFails):
+		problems.add("in fallback mode until Raft has proved stable",
+			fmt.Sprintf("wait %ds or more for the automatic failback", stableIn))
 	case v.Leader != "" && a.GetHolderWaitMs() > 0:
 		problems.add("in fallback mode until each lease from before the takeover is renewed or expires",
 			fmt.Sprintf("wait up to %ds for the automatic failback", (a.HolderWaitMs+999)/1000))

@@ -310,6 +310,7 @@ func TestFailingLinkExplainsFallbackMode(t *testing.T) {
 	c.Authority.Mode = "fallback"
 	c.Authority.GraceDone = true
 	c.Authority.StabilityWaitMs = 41_200
+	c.Leader = "" // the link is down at the moment
 	c.FailingParts = []*coorddv1.FailingPart{{Kind: PartLink, Cause: "the link to n2 keeps failing"}}
 
 	v := Assess(c)

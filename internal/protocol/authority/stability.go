@@ -33,11 +33,11 @@ type QuorumLoss struct {
 // maxStableDoublings limits the wait for a stable leader to 400 s by default.
 const maxStableDoublings = 4
 
-// StabilityPeriod returns the time within which two losses make the quorum unstable, which is also
+// stabilityPeriod returns the time within which two losses make the quorum unstable, which is also
 // how long it then stays so. It exceeds the longest TTL by enough that a lease can expire between
 // any losses that are further apart. Very long TTLs do not count, or one such lease would turn
 // losses from long ago into a takeover.
-func (m *Machine) StabilityPeriod() time.Duration {
+func (m *Machine) stabilityPeriod() time.Duration {
 	return min(m.root.Ceiling(), m.root.Params.MaxAwaitedTTL()) + m.durations.StabilityMargin
 }
 
@@ -48,7 +48,7 @@ func (m *Machine) Instability(now clock.Instant) (latest QuorumLoss, unstable bo
 		return QuorumLoss{}, false
 	}
 
-	period := m.StabilityPeriod()
+	period := m.stabilityPeriod()
 	latest = slices.MaxFunc(losses, func(a, b QuorumLoss) int { return cmp.Compare(a.At, b.At) })
 	if now.Sub(latest.At) >= period {
 		return latest, false
@@ -134,7 +134,7 @@ func (m *Machine) StabilityWait(now clock.Instant) time.Duration {
 	end := stableFrom.Add(retry.Exponential(m.takeovers-1, base, base<<maxStableDoublings))
 
 	if latest, unstable := m.Instability(now); unstable {
-		end = max(end, latest.At.Add(m.StabilityPeriod()))
+		end = max(end, latest.At.Add(m.stabilityPeriod()))
 	}
 
 	return max(end.Sub(now), 0)

@@ -101,7 +101,27 @@ func TestStatusNamesAFailingFollowerOrStore(t *testing.T) {
 		}
 
 		explore(t, underFailingPart(cfg, fail, func(t *trial) {
-			t.wantReport("store store c", "(store c) keeps failing")
+			t.wantReport("store store c", "(store c) keeps failing or is slow for n1, n2, n3, n4")
+		}))
+	})
+
+	t.Run("a store's link to the followers", func(t *testing.T) {
+		fail := func(t *trial) {
+			store := t.Store(2)
+			drop := func(site string) faulty.Kind {
+				if site == t.otherSite {
+					return faulty.LostRequest
+				}
+				return faulty.None
+			}
+
+			t.alternate(period{3 * time.Second, 5 * time.Second},
+				func() { store.SetFault(drop) }, func() { store.SetFault(nil) })
+		}
+
+		explore(t, underFailingPart(cfg, fail, func(t *trial) {
+			members := strings.Join(t.nodes(t.NodesAt(t.otherSite)...), ", ")
+			t.wantReport("store store c", "(store c) keeps failing or is slow for "+members)
 		}))
 	})
 }

@@ -81,8 +81,9 @@ type Peer struct {
 
 	RequestedDomains, UsedDomains []string // likewise
 
-	DiskDelay    time.Duration          // as reported by the peer; see faults.Monitor
-	QuorumLosses []authority.QuorumLoss // likewise; read-only
+	DiskDelay      time.Duration          // as reported by the peer; see faults.Monitor
+	UnstableStores []string               // likewise
+	QuorumLosses   []authority.QuorumLoss // likewise; read-only
 }
 
 // New returns an empty Directory.

@@ -62,13 +62,31 @@ func NewMonitor(name string, c clock.Clock) *Monitor {
 func (m *Monitor) LinkRecovered(member string) { m.addIncident(part{member: member}) }
 
 // LinkUnstable reports whether the link to the named member keeps failing.
-func (m *Monitor) LinkUnstable(member string) bool { return m.unstable(part{member: member}) }
+func (m *Monitor) LinkUnstable(member string) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	return m.unstable(part{member: member})
+}
 
 // StoreRecovered records that the named store responds, but has just failed or been slow.
 func (m *Monitor) StoreRecovered(store string) { m.addIncident(part{store: store}) }
 
-// StoreUnstable reports whether the named store keeps failing.
-func (m *Monitor) StoreUnstable(store string) bool { return m.unstable(part{store: store}) }
+// UnstableStores returns the names of the stores that keep failing, sorted.
+func (m *Monitor) UnstableStores() (names []string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	for p := range m.incidents {
+		if p.store != "" && m.unstable(p) {
+			names = append(names, p.store)
+		}
+	}
+
+	slices.Sort(names)
+
+	return names
+}
 
 func (m *Monitor) addIncident(p part) {
 	m.mu.Lock()
@@ -88,10 +106,8 @@ func (m *Monitor) addIncident(p part) {
 	m.incidents[p] = appendLimited(times, now, minIncidents)
 }
 
+// unstable reports whether p keeps failing. The caller must hold mu.
 func (m *Monitor) unstable(p part) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-
 	times := m.incidents[p]
 
 	return len(times) == minIncidents && m.clock.Now().Sub(times[0]) < Window

@@ -33,7 +33,7 @@ func TestUnstablePart(t *testing.T) {
 				if got := m.LinkUnstable("n2"); got != tc.want {
 					t.Errorf("got unstable = %t, want %t", got, tc.want)
 				}
-				if m.LinkUnstable("n3") || m.StoreUnstable("n2") {
+				if m.LinkUnstable("n3") || len(m.UnstableStores()) > 0 {
 					t.Error("another part is unstable")
 				}
 

@@ -1599,6 +1599,7 @@ type HelloResponse struct {
 	UsedDomains        []string               `protobuf:"bytes,35,rep,name=used_domains,json=usedDomains,proto3" json:"used_domains,omitempty"`                                                                              // in which clients in the node's process have sessions; sorted
 	DiskDelayMs        uint32                 `protobuf:"varint,36,opt,name=disk_delay_ms,json=diskDelayMs,proto3" json:"disk_delay_ms,omitempty"`                                                                           // the time that slow writes to the node's log have cost in the last minute
 	QuorumLosses       []*QuorumLoss          `protobuf:"bytes,37,rep,name=quorum_losses,json=quorumLosses,proto3" json:"quorum_losses,omitempty"`                                                                           // the node's latest, oldest first
+	UnstableStores     []string               `protobuf:"bytes,38,rep,name=unstable_stores,json=unstableStores,proto3" json:"unstable_stores,omitempty"`                                                                     // the stores of the arbiter that keep failing or are slow for the node
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1860,6 +1861,13 @@ func (x *HelloResponse) GetDiskDelayMs() uint32 {
 func (x *HelloResponse) GetQuorumLosses() []*QuorumLoss {
 	if x != nil {
 		return x.QuorumLosses
+	}
+	return nil
+}
+
+func (x *HelloResponse) GetUnstableStores() []string {
+	if x != nil {
+		return x.UnstableStores
 	}
 	return nil
 }
@@ -2547,7 +2555,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
-	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xd3\v\n" +
+	"\tbootstrap\x18\x03 \x01(\bR\tbootstrapJ\x04\b\x04\x10\x05\"\xfc\v\n" +
 	"\rHelloResponse\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
@@ -2586,7 +2594,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x11requested_domains\x18\" \x03(\tR\x10requestedDomains\x12!\n" +
 	"\fused_domains\x18# \x03(\tR\vusedDomains\x12\"\n" +
 	"\rdisk_delay_ms\x18$ \x01(\rR\vdiskDelayMs\x12?\n" +
-	"\rquorum_losses\x18% \x03(\v2\x1a.coordd.peer.v1.QuorumLossR\fquorumLosses\x1a;\n" +
+	"\rquorum_losses\x18% \x03(\v2\x1a.coordd.peer.v1.QuorumLossR\fquorumLosses\x12'\n" +
+	"\x0funstable_stores\x18& \x03(\tR\x0eunstableStores\x1a;\n" +
 	"\rSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a>\n" +
