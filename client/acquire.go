@@ -79,10 +79,15 @@ func (c *Client) TryAcquire(ctx context.Context, name string, opts ...LeaseOptio
 // acquireForWork acquires a lease that the caller releases with releaseAfterWork. Close does not
 // release such a lease, but keeps renewing it until then.
 func (c *Client) acquireForWork(ctx context.Context, name string, opts []LeaseOption) (*Lease, error) {
-	return c.Acquire(ctx, name, append(slices.Clip(opts), func(o *leaseOptions) {
+	return c.Acquire(ctx, name, forWork(opts)...)
+}
+
+// forWork adds the options of acquireForWork to opts.
+func forWork(opts []LeaseOption) []LeaseOption {
+	return append(slices.Clip(opts), func(o *leaseOptions) {
 		o.manualRelease = true
 		o.forWork = true
-	})...)
+	})
 }
 
 // acquire implements Acquire if queue is set, and otherwise TryAcquire.

@@ -60,6 +60,9 @@ type Client struct {
 	// entry, and closeDirect removes it.
 	direct sync.Map
 
+	// sharers maps the name of each running call of Share to its *sharer.
+	sharers sync.Map
+
 	ctx         context.Context // canceled when no more requests may be sent
 	stop        context.CancelCauseFunc
 	callsCtx    context.Context // canceled when Close starts

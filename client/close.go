@@ -20,8 +20,8 @@ const closeTimeout = 10 * time.Second
 //
 // A lease from Acquire or TryAcquire is released at once, so stop its work first, or acquire it with
 // [WithManualRelease]. A lease under Run or Elect is renewed until the function or loop body returns,
-// and released then. The same holds for a run of Cron, which Close interrupts. To let that run
-// finish, first cancel the context of Cron and wait for it to return.
+// and released then. The same holds for a part of Share, and for a run of Cron, which Close
+// interrupts. To let that run finish, first cancel the context of Cron and wait for it to return.
 //
 // Close waits for the releases until ctx ends, or for 10s if ctx has no deadline. It starts none if
 // ctx has already ended. The error lists up to ten remaining leases and wraps the cause of the

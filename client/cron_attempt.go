@@ -109,7 +109,7 @@ func (w *cronWorker) execute(ctx context.Context, l *Lease, run CronRun) schedul
 		defer cancel()
 	}
 
-	workErr := w.invoke(ctx, "function", func() error { return w.work(ctx, run) })
+	workErr := w.client.invoke(ctx, w.name, "a job's function", func() error { return w.work(ctx, run) })
 
 	// A call that the deadline has ended may return just before the context's timer fires.
 	if timeLeft(ctx) <= 0 {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"runtime/debug"
 	"time"
 
 	"github.com/coordd/coordd/internal/retry"
@@ -229,7 +228,7 @@ func (w *cronWorker) callBack(ctx context.Context, e scheduler.Event, f func(con
 	ctx, cancel := context.WithTimeout(ctx, w.options.policy.HookTimeout)
 	defer cancel()
 
-	_ = w.invoke(ctx, "callback", func() error { // invoke logs a panic
+	_ = w.client.invoke(ctx, w.name, "a job's callback", func() error { // invoke logs a panic
 		f(ctx, w.cronRun(e.Run, e.TriggeredAt))
 		return nil
 	})
@@ -239,42 +238,6 @@ func (w *cronWorker) callBack(ctx context.Context, e scheduler.Event, f func(con
 func (w *cronWorker) cronRun(r runs.Run, triggeredAt time.Time) CronRun {
 	at := cmp.Or(runs.ScheduledTime(r.Key), triggeredAt)
 	return CronRun{Run: r, Time: at.In(w.schedule.Location())}
-}
-
-// invoke calls the application's code, and turns a panic or runtime.Goexit into an error. It cannot
-// stop code that ignores the end of ctx, so it warns about that.
-func (w *cronWorker) invoke(ctx context.Context, what string, f func() error) error {
-	done := make(chan error, 1)
-	go func() {
-		err := errors.New("runtime.Goexit was called")
-		defer func() {
-			if value := recover(); value != nil {
-				err = fmt.Errorf("panic: %v", value)
-				w.client.log.Error("a job's "+what+" panicked",
-					"lease", w.name, "err", err, "stack", string(debug.Stack()))
-			}
-			done <- err
-		}()
-
-		// Keep only the text, so that the scheduler does not take an error from another lease or job for its own.
-		if failure := f(); failure != nil {
-			err = errors.New(failure.Error())
-		} else {
-			err = nil
-		}
-	}()
-
-	overdue, cancel := outlast(ctx, cronTimeout)
-	defer cancel()
-
-	select {
-	case err := <-done:
-		return err
-	case <-overdue.Done():
-		w.warnf("cron %s: its %s is still running %v after its context ended: %v",
-			w.name, what, cronTimeout, context.Cause(ctx))
-		return <-done
-	}
 }
 
 func (w *cronWorker) infof(format string, args ...any) {

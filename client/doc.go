@@ -71,6 +71,11 @@
 //		}, client.WithRetries(3))
 //	}
 //
+// # Share work among replicas
+//
+// [Client.Share] divides a fixed number of parts evenly among the replicas, and calls a function for
+// each part that this one holds. [PartOf] maps a key to its part.
+//
 // # Elect a leader
 //
 // [Client.Elect] campaigns for a lease again and again, and yields a [Term] each time it wins.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime/debug"
 	"time"
 
 	"github.com/coordd/coordd/internal/errs"
@@ -36,6 +37,44 @@ func (c *Client) Run(ctx context.Context, name string, f func(context.Context) e
 		err = c.releaseAfterWork(ctx, l, err)
 	}()
 	return f(work)
+}
+
+// slowStopTime is how long the application's code may take to stop before the client warns.
+const slowStopTime = 15 * time.Second
+
+// invoke calls the application's code for a lease, and turns a panic or runtime.Goexit into an error.
+// It cannot stop code that ignores the end of ctx, so it warns about that. what names f in the log.
+func (c *Client) invoke(ctx context.Context, lease, what string, f func() error) error {
+	done := make(chan error, 1)
+	go func() {
+		err := errors.New("runtime.Goexit was called")
+		defer func() {
+			if value := recover(); value != nil {
+				err = fmt.Errorf("panic: %v", value)
+				c.log.Error(what+" panicked", "lease", lease, "err", err, "stack", string(debug.Stack()))
+			}
+			done <- err
+		}()
+
+		// Keep only the text, so that the caller does not take an error from another lease for its own.
+		if failure := f(); failure != nil {
+			err = errors.New(failure.Error())
+		} else {
+			err = nil
+		}
+	}()
+
+	overdue, cancel := outlast(ctx, slowStopTime)
+	defer cancel()
+
+	select {
+	case err := <-done:
+		return err
+	case <-overdue.Done():
+		c.log.Warn(fmt.Sprintf("%s is still running %v after its context ended", what, slowStopTime),
+			"lease", lease, "cause", context.Cause(ctx))
+		return <-done
+	}
 }
 
 // releaseAfterWork releases l, even if ctx has ended. It returns workErr, to which it adds

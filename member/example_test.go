@@ -5,8 +5,11 @@ import (
 	"fmt"
 	"log"
 	"net/http"
+	"net/http/httputil"
+	"net/url"
 	"os"
 
+	"github.com/coordd/coordd/client"
 	"github.com/coordd/coordd/member"
 )
 
@@ -56,6 +59,52 @@ func ExampleOpen() {
 	mux.Handle("/coordd/", http.StripPrefix("/coordd", m.Handler()))
 
 	log.Print(http.ListenAndServe("127.0.0.1:8080", mux))
+}
+
+// The replicas share the accounts, and forward each request to the one that has its account. That
+// replica acquires the account's lease from its own memory.
+func Example_share() {
+	ctx := context.Background()
+
+	m, err := member.Open(ctx, "/etc/coordd/coordd.yaml")
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer m.Close(ctx)
+
+	const parts = 24
+	c := m.Client()
+	self := os.Getenv("POD_IP") + ":8080"
+
+	stopped := make(chan error, 2)
+	go func() {
+		keep := func(context.Context, int) error { return nil }
+		stopped <- c.Share(ctx, "accounts", parts, keep, client.WithAttributes([]byte(self)))
+	}()
+
+	mux := http.NewServeMux()
+	mux.HandleFunc("POST /settle/{account}", func(w http.ResponseWriter, r *http.Request) {
+		account := r.PathValue("account")
+		part := client.PartOf(account, parts)
+
+		holder, known := c.PartHolder("accounts", part)
+		if known && !holder.Local && r.Header.Get("Coordd-Forwarded") == "" {
+			r.Header.Set("Coordd-Forwarded", "1")
+			target := &url.URL{Scheme: "http", Host: string(holder.Attributes)}
+			httputil.NewSingleHostReverseProxy(target).ServeHTTP(w, r)
+			return
+		}
+
+		settle := func(context.Context) error { return nil } // writes through a guard
+
+		name := client.PartDomain("accounts", part) + "/" + account
+		if err := c.Run(r.Context(), name, settle); err != nil {
+			http.Error(w, err.Error(), http.StatusServiceUnavailable)
+		}
+	})
+
+	go func() { stopped <- http.ListenAndServe(self, mux) }()
+	log.Print(<-stopped)
 }
 
 // Without a file, variables such as COORDD_LISTEN and COORDD_CERT supply the other settings.

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"github.com/coordd/coordd/internal/domainhook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/domains"
 )
@@ -10,6 +11,16 @@ import (
 type Domains struct {
 	manager *domains.Manager
 	cluster *domainCluster
+}
+
+func init() {
+	domainhook.Of = func(backend any) domainhook.Requester {
+		if n, ok := backend.(interface{ Domains() Domains }); ok {
+			return n.Domains()
+		}
+
+		return nil
+	}
 }
 
 // Delegate is the member that serves a domain.

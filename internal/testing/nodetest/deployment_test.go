@@ -42,6 +42,9 @@ type deployment struct {
 	nextHost int
 	workers  sync.WaitGroup
 
+	// application, if not nil, runs in each replica instead, until ctx ends.
+	application func(ctx context.Context, host int, n *node.Node)
+
 	resultsMu sync.Mutex // guards the fields below
 	lastSave  string     // the greatest acknowledged value
 	saves     int
@@ -79,6 +82,12 @@ func (d *deployment) start(count int) {
 		n := d.Node(r.host)
 		d.workers.Go(func() {
 			defer close(r.done)
+
+			if d.application != nil {
+				d.application(ctx, r.host, n)
+				return
+			}
+
 			d.serve(ctx, n, "app-"+d.Host(r.host))
 		})
 	}
