@@ -136,7 +136,6 @@ func sharedByReplicas(cfg Config, replicas int, run func(*deployment, *sharedWor
 func TestSharedPartsFollowDeploys(t *testing.T) {
 	large(t)
 	race.SkipSlow(t)
-	t.Parallel()
 
 	explore(t, sharedByReplicas(ephemeralConfig("a", "b"), 3, func(d *deployment, w *sharedWork) {
 		w.wantLocalDomains()
@@ -166,7 +165,6 @@ func TestSharedPartsFollowDeploys(t *testing.T) {
 func TestSharedPartsSurviveCrashes(t *testing.T) {
 	large(t)
 	race.SkipSlow(t)
-	t.Parallel()
 
 	explore(t, sharedByReplicas(ephemeralConfig(""), 4, func(d *deployment, w *sharedWork) {
 		before := w.currentWorkers()
@@ -191,7 +189,7 @@ func TestSharedPartsSurviveCrashes(t *testing.T) {
 		d.kill(d.leader())
 		time.Sleep(settleShare)
 		w.wantEven(2)
-		w.wantIdleAtMost("the leader's crash", 19*time.Second)
+		w.wantIdleAtMost("the leader's crash", 18*time.Second)
 	}))
 }
 
@@ -199,7 +197,6 @@ func TestSharedPartsSurviveCrashes(t *testing.T) {
 func TestSharedPartsSurviveSiteLoss(t *testing.T) {
 	large(t)
 	race.SkipSlow(t)
-	t.Parallel()
 
 	explore(t, scenario{config: cloudsApart(30 * time.Millisecond), cost: 10, run: func(c *Cluster) {
 		c.waitVoterRecord(4)

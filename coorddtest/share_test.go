@@ -1,4 +1,4 @@
-package client_test
+package coorddtest_test
 
 import (
 	"context"
@@ -15,6 +15,8 @@ import (
 	"github.com/coordd/coordd/internal/testing/bubble"
 	"github.com/coordd/coordd/leases"
 )
+
+// These tests of Client.Share need a real member, which the tests of package client must not import.
 
 const (
 	shareParts = 12
