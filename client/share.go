@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coordd/coordd/internal/domainhook"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/nodehook/domainhook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"
 )

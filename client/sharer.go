@@ -7,8 +7,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/coordd/coordd/internal/domainhook"
 	"github.com/coordd/coordd/internal/errs"
+	"github.com/coordd/coordd/internal/nodehook/domainhook"
 	"github.com/coordd/coordd/internal/retry"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/tokens"

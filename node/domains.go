@@ -1,7 +1,7 @@
 package node
 
 import (
-	"github.com/coordd/coordd/internal/domainhook"
+	"github.com/coordd/coordd/internal/nodehook/domainhook"
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node/internal/domains"
 )

@@ -29,7 +29,7 @@ func (p patterns) match(path string) bool {
 const (
 	utilities = "internal/binenc internal/errs internal/hostaddr internal/logqueue internal/retry/... " +
 		"internal/protocol/rules internal/version/... internal/config/configfile internal/pki/certexpiry " +
-		"internal/domainhook"
+		"internal/nodehook/domainhook"
 	apiTypes = " tokens leases leases/clock leases/runs internal/protocol/timing arbiter vclock vclock/checkpoints " +
 		"vclock/peers vclock/topics "
 	quotas  = " internal/protocol/quotas " // not among the apiTypes, so that no public type can refer to it
