@@ -459,13 +459,16 @@ func (a *attempt) noteGrace(err error) time.Duration {
 // noteLimit reports the start of a wait for capacity or a higher TTL ceiling, which is the cluster's
 // current limit on TTLs.
 func (a *attempt) noteLimit(err error) {
-	if atLimit(a.lastErr) {
-		return
+	if !atLimit(a.lastErr) {
+		a.lease.client.reportLimit(a.lease.Name(), err, a.onLimit)
 	}
+}
 
-	a.lease.client.log.Warn("waiting at a limit", "lease", a.lease.Name(), "err", err)
-	if a.onLimit != nil {
-		a.onLimit(err)
+// reportLimit logs that an acquire of name waits at a limit, and calls onLimit unless that is nil.
+func (c *Client) reportLimit(name string, err error, onLimit func(error)) {
+	c.log.Warn("waiting at a limit", "lease", name, "err", err)
+	if onLimit != nil {
+		onLimit(err)
 	}
 }
 

@@ -26,6 +26,8 @@
 //		return report(ctx) // ctx ends when the lease does
 //	})
 //
+// [Client.AcquireSlot] is a semaphore: it admits up to n holders, and gives each a number.
+//
 // # Run a job once per key
 //
 // A lease keeps two replicas from working at the same time, but not one after the other.

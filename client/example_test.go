@@ -88,6 +88,30 @@ func ExampleClient_Run() {
 	}
 }
 
+// However many processes run this program, at most four encode at a time, each on its own device.
+func ExampleClient_AcquireSlot() {
+	c, err := client.Dial([]string{client.DefaultAddr})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close(context.Background())
+
+	lease, slot, err := c.AcquireSlot(context.Background(), "encoders", 4)
+	if err != nil {
+		log.Print(err)
+		return
+	}
+	defer lease.Release(context.Background())
+
+	log.Printf("encoding on device %d with token %v", slot, lease.Token())
+
+	select {
+	case <-time.After(time.Minute): // stands for the work
+	case <-lease.Done():
+		log.Print(lease.Err())
+	}
+}
+
 // However often this program runs in a day, it completes the invoices once.
 func ExampleClient_RunOnce() {
 	c, err := client.Dial([]string{client.DefaultAddr})

@@ -140,6 +140,7 @@ func TestRunHoldsLeaseForCommand(t *testing.T) {
 		"command":   testRunCommand,
 		"held":      testRunHeld,
 		"queue":     testRunQueue,
+		"slots":     testRunSlots,
 		"signals":   testRunSignals,
 		"waiting":   testRunSignalsWhileWaiting,
 		"no script": testRunNoInterpreter,
@@ -203,6 +204,41 @@ func testRunHeld(t *testing.T, addr string) {
 	if got := h.code(); got != 0 {
 		t.Errorf("the holder exited with %d, want 0", got)
 	}
+}
+
+// With two slots, a third run exits, or waits for the first slot that becomes free.
+func testRunSlots(t *testing.T, addr string) {
+	start := func() (*wrapper, string) {
+		file, held := untilRemoved(t)
+		args := []string{"pool", "--slots", "2", "--wait", "1m", "--",
+			"sh", "-c", `echo "$COORDD_SLOT $COORDD_LEASE"; exec "$@"`, "sh"}
+		return startRun(t, addr, append(args, held...)...), file
+	}
+	wantSlot := func(h *wrapper, want string) {
+		t.Helper()
+		if got := h.line(); got != want {
+			t.Fatalf("got slot and lease %q, want %q", got, want)
+		}
+	}
+
+	first, _ := start()
+	wantSlot(first, "0 pool/0")
+	second, secondFile := start()
+	wantSlot(second, "1 pool/1")
+
+	got := command(t, "run", "--addr", addr, "--slots", "2", "pool", "true")
+	wantFailure(t, got, cli.ExitHeld, `no slot of "pool" is free`)
+	if got := command(t, "run", "--addr", addr, "--slots", "3", "pool", "true"); got != (result{}) {
+		t.Errorf("with a third slot: got %+v, want success without output", got)
+	}
+
+	third, _ := start()
+	eventually(t, 20*time.Second, "the third waits", func() bool {
+		return strings.Contains(third.stderr.String(), `waiting for a slot of "pool" at position 1`)
+	})
+
+	os.Remove(secondFile)
+	wantSlot(third, "1 pool/1")
 }
 
 // With --wait, the second run follows the first and has a higher token.

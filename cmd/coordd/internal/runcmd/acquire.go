@@ -97,7 +97,7 @@ func (j *job) requestLease(ctx context.Context, c *client.Client) (*client.Lease
 	}
 
 	// There is no time to queue, or a short --wait ended before any response. Ask without queueing.
-	return c.TryAcquire(search, j.name, j.leaseOptions()...)
+	return j.tryAcquireLease(search, c)
 }
 
 func (j *job) leaseOptions(more ...client.LeaseOption) []client.LeaseOption {
@@ -132,12 +132,12 @@ func (j *job) queue(ctx context.Context, c *client.Client) (*client.Lease, error
 	queued := false
 	onQueued := client.OnQueued(func(position int) {
 		if !queued {
-			j.infof("waiting for lease %q at position %d in the queue", j.name, position)
+			j.infof("waiting for %s at position %d in the queue", j.wanted(), position)
 		}
 		queued = true
 		j.accepted.Store(true)
 	})
-	return c.Acquire(ctx, j.name, j.leaseOptions(explainLimit, onQueued)...)
+	return j.acquireLease(ctx, c, j.leaseOptions(explainLimit, onQueued))
 }
 
 // connect waits for a serving node before the first acquire.

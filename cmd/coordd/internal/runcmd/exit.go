@@ -26,8 +26,8 @@ func signalExitCode(sig unix.Signal) int { return 128 + int(sig) }
 func (j *job) acquireError(err error) error {
 	if sig, ok := errors.AsType[*cli.SignalError](err); ok {
 		j.stopOn(sig.Signal)
-		return j.routineExit(signalExitCode(sig.Signal), fmt.Errorf("interrupted by %s before lease %q was acquired",
-			unix.SignalName(sig.Signal), j.name))
+		return j.routineExit(signalExitCode(sig.Signal), fmt.Errorf("interrupted by %s before %s was acquired",
+			unix.SignalName(sig.Signal), j.wanted()))
 	}
 	if errors.Is(err, leases.ErrHeld) {
 		return j.routineExit(j.heldExit, err)

@@ -56,7 +56,7 @@ const (
 // step that may block runs on a helper goroutine, while the job's own waits for it or for a signal.
 type job struct {
 	runOptions
-	name    string // of the lease
+	name    string // of the lease, or of the semaphore with --slots
 	argv    []string
 	stderr  io.Writer
 	path    string          // the command's executable; set by checkHost
@@ -270,7 +270,7 @@ func (j *job) try(ctx context.Context, c *client.Client) term {
 	defer func() { j.holding = false }()
 
 	if j.elect {
-		j.infof("run %s: elected with token %v", j.name, lease.Token())
+		j.infof("run %s: elected with token %v", lease.Name(), lease.Token())
 	}
 
 	// Restore the directory, unless the command is not going to run.
@@ -384,8 +384,8 @@ func (j *job) execute(
 		j.tail = new(tail)
 	}
 
-	env := append(slices.Concat(os.Environ(), j.connEnv, j.onceEnv()),
-		"COORDD_LEASE="+j.name,
+	env := append(slices.Concat(os.Environ(), j.connEnv, j.onceEnv(), j.slotEnv(lease)),
+		"COORDD_LEASE="+lease.Name(),
 		"COORDD_SITE="+j.site,
 		"COORDD_FENCING_TOKEN="+lease.Token().String(),
 		"COORDD_PROOF="+lease.Proof().String())
@@ -540,7 +540,7 @@ func (j *job) holdUntil(lease *client.Lease, until clock.Instant) {
 	}
 
 	j.leaveToExpire = true
-	j.infof("not releasing lease %q before --at-least %v; it expires within %v", j.name, j.atLeast, j.ttl)
+	j.infof("not releasing lease %q before --at-least %v; it expires within %v", lease.Name(), j.atLeast, j.ttl)
 }
 
 // stopOn records the signal that asked the job to stop, or 0 for none.
@@ -587,7 +587,7 @@ func (j *job) release(ctx context.Context, lease *client.Lease) {
 	defer cancel()
 
 	if err := lease.Release(ctx); errors.Is(err, leases.ErrUnknownOutcome) {
-		j.infof("cannot release lease %q; it expires about %v after a member serves again", j.name, j.ttl)
+		j.infof("cannot release lease %q; it expires about %v after a member serves again", lease.Name(), j.ttl)
 	}
 }
 

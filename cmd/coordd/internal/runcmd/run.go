@@ -41,12 +41,16 @@ children have exited. If another client holds the lease, the exit code is 75.
 
 If the lease cannot be renewed, the command gets SIGTERM and then SIGKILL before
 another client can acquire it, and the exit code is 76. The command receives its
-fencing token in COORDD_FENCING_TOKEN. Pass that to the stores it writes to.`,
+fencing token in COORDD_FENCING_TOKEN. Pass that to the stores it writes to.
+
+With --slots N, up to N commands run at a time. Each holds one of the leases NAME/0
+to NAME/N-1, and receives that number in COORDD_SLOT.`,
 		Example: `  coordd run nightly -- ./backup.sh             # skip if it runs elsewhere
   coordd run billing --schedule '0 2 * * *' -- ./bill  # once per night
   coordd run billing --once 2026-12-25 -- ./bill  # skip if that date is done
   coordd run --wait forever billing ./worker    # wait for the current holder
   coordd run --elect billing ./worker           # also restart after each exit
+  coordd run encode --slots 4 --wait 1h -- ./encode  # at most four at a time
   coordd run nightly --at-least 10m --at-most 2h -- ./backup.sh
   coordd run --checkpoint-dir ./state import -- ./import.sh`,
 		DisableFlagsInUseLine: true,
@@ -83,6 +87,7 @@ type runOptions struct {
 	wait       cli.WaitFlag
 	drainLimit cli.WaitFlag // 0 forwards SIGTERM at once
 	elect      bool
+	slots      int // 0 without --slots
 	killAfter  time.Duration
 	atLeast    time.Duration // 0 releases the lease when the command exits
 	atMost     time.Duration // 0 means no limit
@@ -105,6 +110,8 @@ func (o *runOptions) register(fs *pflag.FlagSet) {
 	fs.DurationVar(&o.ttl, "ttl", client.DefaultTTL, "lease lifetime without a renewal, from 3s to 5m")
 	fs.Var(&o.wait, "wait", "how long to wait for the holder, or for an outage to end, before the command starts")
 	fs.BoolVar(&o.elect, "elect", false, "keep campaigning for the lease, and run the command in each term")
+	fs.IntVar(&o.slots, "slots", 0, "let up to `N` commands run at a time, each with its number in COORDD_SLOT")
+	fs.Lookup("slots").DefValue = "" // 0 is not a valid value
 	fs.Var(&o.schedule, "schedule", "run once for the latest time of this crontab `expression`, which is the key")
 	o.once.register(fs)
 	fs.DurationVar(&o.atLeast, "at-least", 0, "hold the lease for this long even if the command exits sooner")
@@ -226,6 +233,9 @@ func (o *runOptions) validate(name string, given func(flag string) bool) error {
 	}
 	if o.heldExit < 0 || o.heldExit > 255 {
 		return cli.Usagef("invalid --held-exit %d: want from 0 to 255", o.heldExit)
+	}
+	if err := o.validateSlots(given); err != nil {
+		return err
 	}
 	if err := o.applySchedule(time.Now(), given); err != nil {
 		return err
