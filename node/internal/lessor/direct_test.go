@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/quotas"
@@ -99,6 +100,30 @@ func TestDirectGrantExpires(t *testing.T) {
 		for _, want := range []int{1, 0} {
 			if time.Sleep(time.Minute); d.Stats().Leases != want {
 				t.Errorf("got %d leases, want %d", d.Stats().Leases, want)
+			}
+		}
+	})
+}
+
+// A grant does not wake the expiry loop, so the loop must never sleep past the deadline of a new lease.
+func TestShortestLeaseExpiresOnTime(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		d, s := startDomain(t)
+		d.AddBlock(testBlock)
+		acquireNow(s, "@d/long", time.Minute)
+
+		for pause := time.Duration(0); pause < leases.MinTTL; pause += leases.MinTTL / 7 {
+			time.Sleep(pause)
+			synctest.Wait()
+			acquireNow(s, "@d/short", leases.MinTTL)
+
+			time.Sleep(leases.AddDrift(leases.MinTTL) - time.Millisecond)
+			before := d.Stats().Leases
+			time.Sleep(2 * time.Millisecond)
+			after := d.Stats().Leases
+
+			if before != 2 || after != 1 {
+				t.Fatalf("got %d leases just before the deadline and %d just after, want 2 and 1", before, after)
 			}
 		}
 	})

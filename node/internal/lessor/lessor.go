@@ -100,7 +100,7 @@ type Limits struct {
 // that renewals do not wait long for the lock.
 const maxBatch = 1000
 
-// retryDelay is the pause before a failed expiry or queued acquire is proposed again.
+// retryDelay is the shortest pause before a failed expiry or queued acquire is proposed again.
 const retryDelay = 100 * time.Millisecond
 
 // Init loads the current leases. The lessor stops when ctx ends.
