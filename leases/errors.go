@@ -76,14 +76,17 @@ func (r EndReason) MarshalText() ([]byte, error) { return []byte(r.String()), ni
 // HeldError describes a lease's current holder. It matches ErrHeld.
 type HeldError struct {
 	Name         string
-	Holder       Owner
+	Holder       Owner         // zero if unknown, as when a wait is canceled or lasts only milliseconds
 	Since        time.Time     // by the granting node's clock; zero if unknown
 	MaxRemaining time.Duration // see State
 	Waiters      int           // queue length
 }
 
 func (e *HeldError) Error() string {
-	s := fmt.Sprintf("lease %q is held by %v", e.Name, e.Holder)
+	s := fmt.Sprintf("lease %q is held", e.Name)
+	if e.Holder != (Owner{}) {
+		s += " by " + e.Holder.String()
+	}
 	if !e.Since.IsZero() {
 		s += " since " + e.Since.UTC().Format(time.RFC3339)
 	}

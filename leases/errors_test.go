@@ -17,7 +17,7 @@ func TestErrorMessagesAndSentinels(t *testing.T) {
 		is   error
 		want string
 	}{
-		{&HeldError{Name: "job"}, ErrHeld, `lease "job" is held by an unnamed client`},
+		{&HeldError{Name: "job"}, ErrHeld, `lease "job" is held`},
 		{
 			&HeldError{
 				Name: "job", Holder: billing, Since: noon.In(time.FixedZone("far", 3600)),
