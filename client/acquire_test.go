@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"slices"
 	"strings"
 	"testing"
@@ -545,6 +546,29 @@ func TestGrantRacingWithTimeoutIsNotOrphaned(t *testing.T) {
 				t.Errorf("the lease is held after Acquire's %v", err)
 			}
 			closeClient(t, a)
+		})
+	}
+}
+
+func TestOnlyALastingFailureToConnectIsLogged(t *testing.T) {
+	for outage, wantLines := range map[time.Duration]int{time.Second: 0, 10 * time.Second: 1} {
+		inBubble(t, func(t *testing.T, c *cluster) {
+			end := time.Now().Add(outage)
+			c.onOpen(func(context.Context, int) error {
+				if time.Now().Before(end) {
+					return leases.ErrNoQuorum
+				}
+				return nil
+			})
+
+			var log strings.Builder
+			a := c.client(WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
+			acquire(t, a, "x")
+			closeClient(t, a)
+
+			if got := strings.Count(log.String(), "\n"); got != wantLines {
+				t.Errorf("after an outage of %v: got %d lines, want %d:\n%s", outage, got, wantLines, &log)
+			}
 		})
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -238,7 +237,7 @@ func (k *sessionKeeper) open(tried chan struct{}, failed int) {
 
 	k.opening = nil
 	if err != nil {
-		k.openFailed(ctx, explainOpenError(ctx, err, limit), start)
+		k.openFailed(explainOpenError(ctx, err, limit), start)
 		return
 	}
 
@@ -271,7 +270,7 @@ func explainOpenError(ctx context.Context, err error, limit time.Duration) error
 }
 
 // openFailed records and logs the failure of an open that began at start. The caller must hold mu.
-func (k *sessionKeeper) openFailed(ctx context.Context, err error, start clock.Instant) {
+func (k *sessionKeeper) openFailed(err error, start clock.Instant) {
 	c := k.client
 
 	// A client that has had a session to the serving node may hold leases, so it keeps trying a full one.
@@ -282,12 +281,8 @@ func (k *sessionKeeper) openFailed(ctx context.Context, err error, start clock.I
 	k.err = err
 	k.closed = refused || errs.IsAny(err, leases.ErrClosed, leases.ErrInvalid)
 
-	level := slog.LevelDebug
-	if k.failed == 1 {
-		level = slog.LevelInfo
-	}
-
-	c.log.Log(ctx, level, "failed to connect to a serving node", "try", k.failed, "err", err)
+	// Every change of the leader or a delegate causes a few failures, so only a lasting one is a warning.
+	c.log.Debug("failed to connect to a serving node", "try", k.failed, "err", err)
 
 	if c.ctx.Err() != nil {
 		return
