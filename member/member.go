@@ -115,9 +115,9 @@ func (m *Member) Handler() http.Handler { return m.node.Handler() }
 // Close interrupts a run of [client.Client.Cron], so wait for that call to return first.
 //
 // It waits until ctx ends, or for 20 s plus the node's CloseDelay if ctx has no deadline. The client
-// gets at most half of that time. Do not pass a context that a signal has already canceled: the member
-// would then stop as in a crash, without releasing its leases or moving the leadership. Later calls
-// wait for the first and return its result.
+// gets at most half of that time, and the stores up to a second more. Do not pass a context that a
+// signal has already canceled: the member would then stop as in a crash, without releasing its leases
+// or moving the leadership. Later calls wait for the first and return its result.
 func (m *Member) Close(ctx context.Context) error {
 	m.closing.Do(func() { m.closeErr = m.close(ctx) })
 

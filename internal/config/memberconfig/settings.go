@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"time"
 
 	"github.com/spf13/pflag"
 
@@ -198,8 +199,22 @@ func (s *Settings) openArbiter(ctx context.Context, c *node.Config) (err error) 
 	return missingID
 }
 
-// Close closes the arbiter and its stores, if Load has opened them.
+// closeTimeout limits Close. The PostgreSQL driver waits 15 s for a server that does not respond.
+const closeTimeout = time.Second
+
+// Close closes the arbiter and its stores, if Load has opened them. After a second, it returns and
+// finishes in the background.
 func (s *Settings) Close() {
-	storeurl.Close(s.opened)
-	storeurl.CloseAll(s.stores)
+	closed := make(chan struct{})
+	go func() {
+		defer close(closed)
+
+		storeurl.Close(s.opened)
+		storeurl.CloseAll(s.stores)
+	}()
+
+	select {
+	case <-closed:
+	case <-time.After(closeTimeout):
+	}
 }
