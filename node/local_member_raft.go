@@ -76,7 +76,14 @@ func (lm *localMember) dialRaft(from, id string, timeout time.Duration) (net.Con
 	defer cancel()
 	self := lm.identity()
 	hello := mux.Hello{Cluster: self.Cluster, Group: self.Group, To: id, From: from}
-	return mux.DialRaft(ctx, lm.cfg.Network.Dial, e.Address, lm.cfg.TLS.ClientConfig(), hello)
+	conn, err := mux.DialRaft(ctx, lm.cfg.Network.Dial, e.Address, lm.cfg.TLS.ClientConfig(), hello)
+
+	// A rejection is routine after a restart at the same address. As a network error, it is logged like
+	// any other absence of that server: once by the node, and not by Raft.
+	if _, rejected := errors.AsType[*mux.RejectedError](err); rejected {
+		return nil, &net.OpError{Op: "dial", Err: err}
+	}
+	return conn, err
 }
 
 // acceptRaft rejects connections meant for another server. Raft's own messages name no recipient.

@@ -140,7 +140,7 @@ func (rp *reporter) status() Status {
 	_, leader := g.Raft.LeaderWithID()
 	s.LeaderAddress = rp.local.addressOf(string(leader))
 	servers := g.Servers()
-	for _, server := range servers {
+	for _, server := range rp.withoutRemoved(servers) {
 		m := rp.memberStatus(server, raftgroup.Voters(servers))
 		m.Leader = server.ID == leader
 		if m.Leader {
@@ -217,6 +217,20 @@ func rankQuotas(all []quotas.Use) (fullest QuotaUse, others []QuotaUse) {
 		seen[key] = true
 	}
 	return fullest, others
+}
+
+// withoutRemoved omits the other ephemeral members that have been removed in fallback mode (E4). A Raft
+// group without a quorum keeps them in its configuration.
+func (rp *reporter) withoutRemoved(servers []raft.Server) []raft.Server {
+	root, _ := rp.driver.root()
+	if !root.Ephemeral || root.Mode != authority.Fallback {
+		return servers
+	}
+
+	self := rp.local.identity().ServerID()
+	return slices.DeleteFunc(slices.Clone(servers), func(s raft.Server) bool {
+		return string(s.ID) != self && slices.Contains(root.Removed, string(s.ID))
+	})
 }
 
 // withExcluded appends the members that only the root register lists. It keeps those of earlier

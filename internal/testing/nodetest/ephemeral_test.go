@@ -3,6 +3,7 @@ package nodetest
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"regexp"
 	"slices"
 	"strings"
@@ -12,6 +13,7 @@ import (
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/race"
+	"github.com/coordd/coordd/internal/testing/syncbuf"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -188,6 +190,56 @@ func TestEphemeralMembersComeAndGoRightAfterACrash(t *testing.T) {
 			}))
 		})
 	}
+}
+
+func TestRestartInPlaceLogsNoRaftErrors(t *testing.T) {
+	large(t)
+
+	log := new(syncbuf.Buffer)
+	cfg := ephemeralConfig("")
+	cfg.Log = slog.New(slog.NewTextHandler(log, nil))
+
+	explore(t, deployed(cfg, 3, func(d *deployment) {
+		crashed := d.replicas[2] // n1 leads
+		d.kill(crashed)
+		time.Sleep(time.Second)
+		before := len(log.String())
+
+		d.ArbiterLink(crashed.host).SetPlan(nil)
+		d.Restart(crashed.host)
+		time.Sleep(20 * time.Second)
+
+		for line := range strings.Lines(log.String()[before:]) {
+			// The crashed node also logs, while the harness closes it.
+			if strings.Contains(line, "node=n1 component=raft") {
+				d.Violationf("Raft logged: %s", line)
+			}
+		}
+	}))
+}
+
+// The survivors cannot form a new Raft group, and the old one has no quorum to change its configuration.
+func TestStatusOmitsRemovedMembersInFallbackMode(t *testing.T) {
+	large(t)
+
+	explore(t, deployed(ephemeralConfig(""), 4, func(d *deployment) {
+		d.waitForSave()
+		for host := range 3 {
+			d.Net.Refuse(d.Host(host), d.Host(3))
+			d.Net.Break(d.Host(host), d.Host(3))
+		}
+
+		d.kill(d.replicas[1:3]...)
+		d.eventually("the dead members are removed", func() bool { return len(d.Root().Members) == 2 })
+		time.Sleep(5 * time.Second) // for the survivor to read that
+
+		if mode, listed := d.Root().Mode, d.Node(0).Status().Members; mode != authority.Fallback || len(listed) != 2 {
+			d.Violationf("got %s mode and the members %+v, want fallback mode and the two survivors", mode, listed)
+		}
+
+		d.heal()
+		d.waitSettled()
+	}))
 }
 
 func TestPartitionRemovesNoEphemeralMember(t *testing.T) {
