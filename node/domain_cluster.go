@@ -87,7 +87,7 @@ func (c *domainCluster) Members() (self domains.Member, others []domains.Member)
 	for _, e := range c.dir.Reachable() {
 		others = append(others, domains.Member{
 			Name: e.Name, Site: e.Site, Address: e.Address, Domains: len(e.Domains), Expiring: isExpiring(e),
-			Stopping: e.Stopping, Requested: e.RequestedDomains, Used: e.UsedDomains,
+			Stopping: e.Stopping, RecentlyStarted: e.RecentlyStarted, Requested: e.RequestedDomains, Used: e.UsedDomains,
 		})
 	}
 	return domains.Member{Name: c.cfg.Name, Site: c.cfg.Site, Address: c.cfg.Advertise}, others

@@ -21,7 +21,8 @@ type Delegate struct {
 
 // Request asks that this node serve a domain, so that clients in its process acquire those names without
 // the network. The domain moves here with its leases, usually within 2 s, and stays even while it is idle.
-// It does not move while its delegate requests it too, or away from its site in Config.DomainSites.
+// It does not move while its delegate requests it too, or away from its site in Config.DomainSites. A running
+// delegate also keeps it until this node has been up for 30 s.
 //
 // The request lasts until Withdraw or Node.Close, and repeating it has no effect. The error matches
 // leases.ErrInvalid for a malformed domain, and leases.ErrExhausted beyond Config.MaxDomains requests.

@@ -18,6 +18,7 @@ import (
 	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/leases/clock"
 	"github.com/coordd/coordd/node/internal/directory"
+	"github.com/coordd/coordd/node/internal/domains"
 	"github.com/coordd/coordd/node/internal/raftgroup"
 	"github.com/coordd/coordd/node/internal/statesync"
 )
@@ -372,5 +373,6 @@ func (pr *prober) nodeInfo() *peerv1.Node {
 		Gossip:     pr.syncer.GossipAddress(), ProcessId: pr.processID,
 		Release: pr.build.Release, MaxLevel: pr.build.MaxLevel, AcceptedLevel: self.AcceptedLevel, Level: self.Level,
 		Stopping: pr.stopping.Load(), Leaving: pr.leaving.Load(),
+		RecentlyStarted: pr.clock.Now().Sub(pr.started) < domains.MinUptime,
 	}
 }

@@ -16,6 +16,8 @@ import (
 const (
 	// domainMoveTime is enough for a request to reach the delegate, and for the handover.
 	domainMoveTime = 2500 * time.Millisecond
+	// minUptime is how long a member must have been up before a running delegate moves a domain to it.
+	minUptime = 30 * time.Second
 	// maxDomainPause is how long a handover may delay an acquire and its release. It allows for a
 	// leader change between the sites, but not for a request that times out.
 	maxDomainPause = 1800 * time.Millisecond
@@ -115,6 +117,8 @@ func (c *Cluster) wantNoMoves(d time.Duration) {
 
 func TestRequestedDomainMovesWithItsLeases(t *testing.T) {
 	once(t, Config{}, func(c *Cluster) {
+		time.Sleep(minUptime)
+
 		held := c.hold(c.Client("holder", ClientConfig{}), "@jobs/held")
 
 		c.requestDomain(1, "@jobs")
@@ -134,9 +138,69 @@ func TestRequestedDomainMovesWithItsLeases(t *testing.T) {
 	})
 }
 
+func TestDomainsMoveOnlyToMemberWithMinUptime(t *testing.T) {
+	large(t)
+
+	config := Config{Nodes: 3, Sites: []string{"a", "a", "b"}}
+	config.Configure = func(c *node.Config) { c.DomainSites = map[string]string{"@pinned": "b"} }
+
+	once(t, config, func(c *Cluster) {
+		// Member 0 gets all domains, and has them for long enough to move them.
+		c.Stop(2)
+		time.Sleep(5 * time.Second) // until the others stop referring @pinned to it
+
+		defer c.domainUser(0).keepUsing(time.Second, "@requested", "@pinned", "@shared")()
+		k := c.Client("holder", ClientConfig{Nodes: []int{0}})
+		for i := range 3 { // so that it still has too many after the other moves
+			c.hold(k, fmt.Sprintf("@own%d/held", i))
+		}
+		time.Sleep(minUptime)
+
+		c.Restart(2)
+		c.Stop(1)
+		c.Restart(1)
+		c.expect("readiness", c.Node(1).WaitReady(c.within(5*time.Second)), nil)
+
+		c.requestDomain(1, "@requested")
+		defer c.domainUser(1).keepUsing(time.Second, "@shared")()
+		c.wantNoMoves(minUptime - 10*time.Second)
+		for _, domain := range []string{"@requested", "@pinned", "@shared"} {
+			c.wantDelegate(domain, 0)
+		}
+
+		time.Sleep(10*time.Second + domainMoveTime)
+		c.wantDelegate("@requested", 1)
+		c.wantDelegate("@pinned", 2)
+		c.wantDelegate("@shared", 1)
+	})
+}
+
+func TestStoppingDelegatePrefersMemberWithMinUptime(t *testing.T) {
+	once(t, ephemeralConfig("a"), func(c *Cluster) {
+		c.startReady(2)
+		c.requestDomain(0, "@jobs")
+		held := c.hold(c.Client("holder", ClientConfig{Nodes: []int{0, 1, 2}}), "@jobs/held")
+		time.Sleep(minUptime)
+
+		c.Start(2)
+		c.expect("readiness", c.Node(2).WaitReady(c.within(5*time.Second)), nil)
+		c.requestDomain(2, "@jobs")
+
+		c.Stop(0)
+		time.Sleep(domainMoveTime)
+		c.wantKnownDelegate("@jobs", 1)
+
+		c.Stop(1)
+		c.wantKnownDelegate("@jobs", 2)
+		c.expect("the release", held.Release(c.within(5*time.Second)), nil)
+	})
+}
+
 // The client reconnects during the handover, so the old delegate may redirect it to its own member.
 func TestClientTakesDirectPathWhenItsDomainArrives(t *testing.T) {
 	once(t, Config{}, func(c *Cluster) {
+		time.Sleep(minUptime)
+
 		users := []*domainUser{c.domainUser(0), c.domainUser(1), c.domainUser(2)}
 		leader := c.Leader()
 
@@ -186,6 +250,8 @@ func TestRequestCrossesSitesUnlessDomainIsPinned(t *testing.T) {
 	config.Configure = func(c *node.Config) { c.DomainSites = map[string]string{"@pinned": "b"} }
 
 	once(t, config, func(c *Cluster) {
+		time.Sleep(minUptime)
+
 		k := c.Client("holder", ClientConfig{Site: "b", Nodes: []int{2}})
 		for _, domain := range []string{"@pinned", "@jobs"} {
 			c.hold(k, domain+"/held")
@@ -201,6 +267,8 @@ func TestRequestCrossesSitesUnlessDomainIsPinned(t *testing.T) {
 
 func TestRequestedDomainMovesInFallbackMode(t *testing.T) {
 	once(t, TwoSites(), func(c *Cluster) {
+		time.Sleep(minUptime)
+
 		held := c.hold(c.Client("holder", ClientConfig{}), "@jobs/held")
 		time.Sleep(3 * time.Second)
 
@@ -216,6 +284,8 @@ func TestRequestedDomainMovesInFallbackMode(t *testing.T) {
 
 func TestSharedDomainsSpreadWithinTheirSite(t *testing.T) {
 	once(t, Config{Nodes: 4, Sites: []string{"a", "a", "a", "b"}}, func(c *Cluster) {
+		time.Sleep(minUptime)
+
 		own := []string{"@own1", "@own2", "@own3", "@own4"}
 		shared := []string{"@s1", "@s2", "@s3", "@s4"}
 

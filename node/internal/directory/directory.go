@@ -53,6 +53,7 @@ type Peer struct {
 	LastContact                    clock.Instant    // last direct contact, or 0
 	ProbeFailed                    bool             // a probe has failed since LastContact
 	Stopping, Leaving              bool             // see peerv1.Node
+	RecentlyStarted                bool             // see peerv1.Node
 	RoundTrip                      time.Duration    // 0 until measured
 	SlowProbes                     int              // consecutive slow round trips
 	Release                        string           // empty until the first contact
@@ -135,6 +136,7 @@ func (d *Directory) RecordContact(n *peerv1.Node, change func(*Peer)) {
 		e.Gossip, e.Release = n.GetGossip(), n.GetRelease()
 		e.MaxLevel, e.AcceptedLevel, e.Level = n.GetMaxLevel(), n.GetAcceptedLevel(), n.GetLevel()
 		e.Stopping = n.GetStopping()
+		e.RecentlyStarted = n.GetRecentlyStarted()
 		e.Leaving = e.Leaving || n.GetLeaving() // an earlier message may arrive late
 	}
 

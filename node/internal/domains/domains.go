@@ -61,8 +61,12 @@ type Member struct {
 	Domains             int  // how many it holds
 	Expiring            bool // its certificate ends soon, or has ended
 	Stopping            bool
+	RecentlyStarted     bool     // it has been up for less than MinUptime
 	Requested, Used     []string // see Demand; sorted and read-only
 }
+
+// isStable reports whether a delegate that could keep a domain may move it to the member.
+func (o Member) isStable() bool { return !o.Expiring && !o.RecentlyStarted }
 
 // Staying removes the members that are stopping, in place.
 func Staying(members []Member) []Member {

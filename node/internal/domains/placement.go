@@ -19,6 +19,10 @@ const (
 	UrgentMoveDelay = 3 * time.Second
 	// spreadDelay replaces moveDelay for spreading. It leaves time for the members to report their requests.
 	spreadDelay = 3 * time.Second
+
+	// MinUptime is how long a member must have been up before a delegate that could keep a domain moves it there.
+	// Otherwise a member that keeps crashing would get a domain after every start, and block it with every crash.
+	MinUptime = 30 * time.Second
 )
 
 // Run takes the requested domains whenever they are free. It returns when the Manager's context ends.
@@ -57,15 +61,21 @@ func (m *Manager) takeRequested() {
 
 // successors sorts members by how well they suit a domain: those at its pinned site, then those that request it,
 // then those at this site, because its clients are probably here, and then those with the fewest domains.
+//
+// A member that started recently comes after the others of its site, even if it requests the domain. It does not
+// come after other sites, because a domain that nobody requests would never return from there.
 func (m *Manager) successors(domain string, self Member, others []Member) []Member {
 	pin, pinned := m.cfg.Sites[domain]
+	requestCounts := func(o Member) bool { return !o.RecentlyStarted && contains(o.Requested, domain) }
 
 	slices.SortFunc(others, func(a, b Member) int {
 		return cmp.Or(
 			trueFirst(!a.Stopping, !b.Stopping),
 			trueFirst(pinned && a.Site == pin, pinned && b.Site == pin),
-			trueFirst(contains(a.Requested, domain), contains(b.Requested, domain)),
+			trueFirst(requestCounts(a), requestCounts(b)),
 			trueFirst(a.Site == self.Site, b.Site == self.Site),
+			trueFirst(!a.RecentlyStarted, !b.RecentlyStarted),
+			trueFirst(contains(a.Requested, domain), contains(b.Requested, domain)),
 			cmp.Compare(a.Domains, b.Domains),
 			cmp.Compare(a.Name, b.Name),
 		)
@@ -139,7 +149,7 @@ func (d *Domain) requiredMove() []Member {
 	}
 
 	if d.age() >= moveDelay {
-		return m.pinnedElsewhere(d.name)
+		return slices.DeleteFunc(m.pinnedElsewhere(d.name), func(o Member) bool { return !o.isStable() })
 	}
 	return nil
 }
@@ -160,7 +170,7 @@ func (d *Domain) preferredMove() (Member, bool) {
 
 	for _, o := range others {
 		leavesPin := pinned && self.Site == pin && o.Site != pin
-		if contains(o.Requested, d.name) && !leavesPin && !o.Expiring && o.Domains < m.cfg.MaxAccepted {
+		if contains(o.Requested, d.name) && !leavesPin && o.isStable() && o.Domains < m.cfg.MaxAccepted {
 			return o, true
 		}
 	}
@@ -191,7 +201,7 @@ func (d *Domain) moveWithinSite(site string, successors []Member) (Member, bool)
 	displaced := users == 1 && d.from.Token != 0 && d.age() >= moveDelay
 
 	for _, o := range successors {
-		if o.Site != site || o.Expiring || o.Domains >= m.cfg.MaxDomains {
+		if o.Site != site || !o.isStable() || o.Domains >= m.cfg.MaxDomains {
 			continue
 		}
 		if shared && o.Domains+1 < held || displaced && contains(o.Used, d.name) {

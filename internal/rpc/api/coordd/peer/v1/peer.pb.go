@@ -1357,23 +1357,24 @@ func (x *AdminResponse) GetRaiseEpoch() *v1.RaiseEpochResponse {
 
 // Node describes the sender or a member that it knows.
 type Node struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	ServerId      string                 `protobuf:"bytes,2,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"` // name.incarnation; empty until generated
-	Address       string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
-	Site          string                 `protobuf:"bytes,4,opt,name=site,proto3" json:"site,omitempty"`
-	StartCount    uint64                 `protobuf:"varint,5,opt,name=start_count,json=startCount,proto3" json:"start_count,omitempty"`           // starts of this incarnation; a higher count has the newer address
-	Gossip        string                 `protobuf:"bytes,6,opt,name=gossip,proto3" json:"gossip,omitempty"`                                      // the sender's own gossip IP:port; empty without gossip
-	SiteKnown     bool                   `protobuf:"varint,7,opt,name=site_known,json=siteKnown,proto3" json:"site_known,omitempty"`              // in a description of another member: whether site is valid
-	ProcessId     uint64                 `protobuf:"varint,8,opt,name=process_id,json=processId,proto3" json:"process_id,omitempty"`              // the sender's own; random at each start
-	Release       string                 `protobuf:"bytes,9,opt,name=release,proto3" json:"release,omitempty"`                                    // this and the next fields are the sender's own
-	MaxLevel      uint32                 `protobuf:"varint,10,opt,name=max_level,json=maxLevel,proto3" json:"max_level,omitempty"`                // the highest feature level that its release supports
-	AcceptedLevel uint32                 `protobuf:"varint,11,opt,name=accepted_level,json=acceptedLevel,proto3" json:"accepted_level,omitempty"` // it refuses to start with a release that lacks this level
-	Level         uint32                 `protobuf:"varint,12,opt,name=level,proto3" json:"level,omitempty"`                                      // the level that it uses; 0 without a cluster
-	Stopping      bool                   `protobuf:"varint,13,opt,name=stopping,proto3" json:"stopping,omitempty"`                                // it is handing over its work, so it should get no more
-	Leaving       bool                   `protobuf:"varint,14,opt,name=leaving,proto3" json:"leaving,omitempty"`                                  // it is ephemeral, has handed over its state, and asks the leader to remove it
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Name            string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	ServerId        string                 `protobuf:"bytes,2,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"` // name.incarnation; empty until generated
+	Address         string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
+	Site            string                 `protobuf:"bytes,4,opt,name=site,proto3" json:"site,omitempty"`
+	StartCount      uint64                 `protobuf:"varint,5,opt,name=start_count,json=startCount,proto3" json:"start_count,omitempty"`                 // starts of this incarnation; a higher count has the newer address
+	Gossip          string                 `protobuf:"bytes,6,opt,name=gossip,proto3" json:"gossip,omitempty"`                                            // the sender's own gossip IP:port; empty without gossip
+	SiteKnown       bool                   `protobuf:"varint,7,opt,name=site_known,json=siteKnown,proto3" json:"site_known,omitempty"`                    // in a description of another member: whether site is valid
+	ProcessId       uint64                 `protobuf:"varint,8,opt,name=process_id,json=processId,proto3" json:"process_id,omitempty"`                    // the sender's own; random at each start
+	Release         string                 `protobuf:"bytes,9,opt,name=release,proto3" json:"release,omitempty"`                                          // this and the next fields are the sender's own
+	MaxLevel        uint32                 `protobuf:"varint,10,opt,name=max_level,json=maxLevel,proto3" json:"max_level,omitempty"`                      // the highest feature level that its release supports
+	AcceptedLevel   uint32                 `protobuf:"varint,11,opt,name=accepted_level,json=acceptedLevel,proto3" json:"accepted_level,omitempty"`       // it refuses to start with a release that lacks this level
+	Level           uint32                 `protobuf:"varint,12,opt,name=level,proto3" json:"level,omitempty"`                                            // the level that it uses; 0 without a cluster
+	Stopping        bool                   `protobuf:"varint,13,opt,name=stopping,proto3" json:"stopping,omitempty"`                                      // it is handing over its work, so it should get no more
+	Leaving         bool                   `protobuf:"varint,14,opt,name=leaving,proto3" json:"leaving,omitempty"`                                        // it is ephemeral, has handed over its state, and asks the leader to remove it
+	RecentlyStarted bool                   `protobuf:"varint,15,opt,name=recently_started,json=recentlyStarted,proto3" json:"recently_started,omitempty"` // it has been up for less than 30 s, so it may be in a crash loop
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Node) Reset() {
@@ -1500,6 +1501,13 @@ func (x *Node) GetStopping() bool {
 func (x *Node) GetLeaving() bool {
 	if x != nil {
 		return x.Leaving
+	}
+	return false
+}
+
+func (x *Node) GetRecentlyStarted() bool {
+	if x != nil {
+		return x.RecentlyStarted
 	}
 	return false
 }
@@ -2532,7 +2540,7 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\bhandover\x18\x04 \x01(\v2!.coordd.admin.v1.HandoverResponseR\bhandover\x124\n" +
 	"\x05adopt\x18\x05 \x01(\v2\x1e.coordd.admin.v1.AdoptResponseR\x05adopt\x12D\n" +
 	"\vraise_epoch\x18\x06 \x01(\v2#.coordd.admin.v1.RaiseEpochResponseR\n" +
-	"raiseEpoch\"\x86\x03\n" +
+	"raiseEpoch\"\xb1\x03\n" +
 	"\x04Node\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\tserver_id\x18\x02 \x01(\tR\bserverId\x12\x18\n" +
@@ -2551,7 +2559,8 @@ const file_coordd_peer_v1_peer_proto_rawDesc = "" +
 	"\x0eaccepted_level\x18\v \x01(\rR\racceptedLevel\x12\x14\n" +
 	"\x05level\x18\f \x01(\rR\x05level\x12\x1a\n" +
 	"\bstopping\x18\r \x01(\bR\bstopping\x12\x18\n" +
-	"\aleaving\x18\x0e \x01(\bR\aleaving\"v\n" +
+	"\aleaving\x18\x0e \x01(\bR\aleaving\x12)\n" +
+	"\x10recently_started\x18\x0f \x01(\bR\x0frecentlyStarted\"v\n" +
 	"\fHelloRequest\x12(\n" +
 	"\x04self\x18\x01 \x01(\v2\x14.coordd.peer.v1.NodeR\x04self\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\fR\acluster\x12\x1c\n" +
