@@ -106,7 +106,7 @@ ca: /etc/coordd/ca.pem
 #max-ttl: 5m0s
 
 # Delegation: how many domains this member takes, and the longest TTL of a name such as @jobs/42. A
-# crashed member blocks its domains for about 7s longer than that TTL.
+# crashed member blocks its domains for about 7s longer than that TTL. Ephemeral members default to 5s.
 #max-domains: 64
 #max-delegated-ttl: 20s
 

@@ -134,8 +134,8 @@ type Config struct {
 	// MaxDomains limits the domains that this node takes (default 64; see leases.DomainOf). It
 	// accepts as many again from members that stop.
 	MaxDomains int
-	// MaxDelegatedTTL is the longest TTL of a name in a domain, up to MaxTTL (default
-	// leases.DefaultTTL). A crashed delegate blocks its domains for 7 to 11 s longer than this.
+	// MaxDelegatedTTL is the longest TTL of a name in a domain, up to MaxTTL (default leases.DefaultTTL,
+	// or 5 s with Ephemeral). A crashed delegate blocks its domains for 7 to 12 s longer than this.
 	MaxDelegatedTTL time.Duration
 	// DomainSites pins domains, such as "@jobs", to sites. Another site holds such a domain only
 	// while no member of its own site is reachable. Use the same value on all members.
@@ -364,7 +364,7 @@ func (c *Config) setDefaults() {
 	c.MaxInflightAcquires = cmp.Or(c.MaxInflightAcquires, DefaultMaxInflightAcquires)
 	c.MaxTTL = cmp.Or(c.MaxTTL, leases.MaxTTL)
 	c.MaxDomains = cmp.Or(c.MaxDomains, DefaultMaxDomains)
-	c.MaxDelegatedTTL = cmp.Or(c.MaxDelegatedTTL, min(leases.DefaultTTL, c.MaxTTL))
+	c.MaxDelegatedTTL = cmp.Or(c.MaxDelegatedTTL, min(c.defaultMaxDelegatedTTL(), c.MaxTTL))
 	c.MaxWaiters = cmp.Or(c.MaxWaiters, DefaultMaxWaiters)
 	c.MaxWaitersPerName = cmp.Or(c.MaxWaitersPerName, DefaultMaxWaitersPerName)
 	c.Clock = cmp.Or(c.Clock, clock.System())

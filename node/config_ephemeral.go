@@ -10,11 +10,24 @@ import (
 	"os"
 	"regexp"
 	"strings"
+	"time"
 
 	"github.com/coordd/coordd/internal/hostaddr"
 	"github.com/coordd/coordd/internal/rpc/mux"
 	"github.com/coordd/coordd/leases"
 )
+
+// ephemeralMaxDelegatedTTL shortens the time for which a crashed delegate blocks its domains. Replicas crash with
+// their application, and the clients in their processes need little time to follow a handover.
+const ephemeralMaxDelegatedTTL = 5 * time.Second
+
+func (c *Config) defaultMaxDelegatedTTL() time.Duration {
+	if c.Ephemeral {
+		return ephemeralMaxDelegatedTTL
+	}
+
+	return leases.DefaultTTL
+}
 
 // setEphemeralDefaults fills in the settings that differ between replicas with the same configuration.
 // ownIP is hostaddr.Own outside tests.

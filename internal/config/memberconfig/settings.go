@@ -99,7 +99,7 @@ func Register(fs *pflag.FlagSet, style flagset.Style) *Settings {
 	fs.IntVar(&c.MaxDomains, "max-domains", node.DefaultMaxDomains,
 		"maximum domains, such as @jobs, that this member takes; a memory limit lowers the default")
 	fs.DurationVar(&c.MaxDelegatedTTL, "max-delegated-ttl", leases.DefaultTTL,
-		"longest TTL in a domain, up to --max-ttl; a crash blocks the domain for 7s longer")
+		"longest TTL in a domain, up to --max-ttl; 5s with --ephemeral; a crash blocks the domain for 7s longer")
 	fs.Var((*domainSites)(&c.DomainSites),
 		"domain-site", "pin a domain to a site; repeatable; use the same on all members")
 	flagset.EndSection(fs, "Delegation")
@@ -131,7 +131,7 @@ func (s *Settings) nodeConfig() node.Config {
 	c := s.node
 	SetJournalLimits(&c)
 	if !s.flags.Changed("max-delegated-ttl") {
-		c.MaxDelegatedTTL = 0 // the node's default follows a lower --max-ttl
+		c.MaxDelegatedTTL = 0 // the node's default follows --ephemeral and a lower --max-ttl
 	}
 	return c
 }

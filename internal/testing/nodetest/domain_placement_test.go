@@ -414,6 +414,35 @@ func TestStoppingDelegateRetriesHandoverAndRelease(t *testing.T) {
 	})
 }
 
+func TestDomainOfCrashedEphemeralMemberIsSoonFree(t *testing.T) {
+	large(t)
+
+	for name, tc := range map[string]struct {
+		afterLeader int
+		limit       time.Duration
+	}{
+		"leader":   {0, 18 * time.Second},
+		"follower": {1, 15 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			once(t, ephemeralConfig("a"), func(c *Cluster) {
+				c.startReady(3)
+
+				delegate := (c.Leader() + tc.afterLeader) % 3
+				user := c.domainUser((delegate + 1) % 3)
+				c.requestDomain(delegate, "@jobs")
+				user.use("@jobs")
+
+				c.CutArbiter(delegate) // or the Close that cleans up after the crash could hand over
+				c.Crash(delegate)
+
+				_, err := user.Acquire(c.within(tc.limit), "@jobs/42")
+				c.expect("an acquire after the crash", err, nil)
+			})
+		})
+	}
+}
+
 func TestLastMembersReleaseTheirEmptyDomains(t *testing.T) {
 	explore(t, scenario{config: ephemeralConfig("a", "b"), cost: 5, run: func(c *Cluster) {
 		c.startReady(3)
@@ -428,7 +457,7 @@ func TestLastMembersReleaseTheirEmptyDomains(t *testing.T) {
 		c.stopAndDisconnect(3, 50*time.Millisecond)
 
 		c.Start(3)
-		c.expect("readiness", c.Node(3).WaitReady(c.within(domainTTL/2)), nil)
+		c.expect("readiness", c.Node(3).WaitReady(c.within(10*time.Second)), nil) // before they could expire
 
 		for _, domain := range domains {
 			if s, err := c.Node(3).Get(c.within(time.Second), domain); err != nil || s.Held {
