@@ -367,7 +367,7 @@ func (v view) leaderlessOutage(state string) (cause, next string) {
 	case slices.ContainsFunc(v.members, mayTakeOver):
 		return "no leader" + v.quorum() + state, "wait for an election or a takeover"
 	case a.CandidatesDead && a.Ephemeral:
-		limit := authority.Params{LeaseMs: int64(a.LeaseMs)}.PromiseLimit()
+		limit := authority.Params{LeaseMs: int64(a.LeaseMs)}.DefaultPromiseLimit()
 		return "all earlier members are gone without a handover",
 			fmt.Sprintf("wait up to %v for the automatic takeover, and then for its grace period", limit)
 	case a.CandidatesDead:

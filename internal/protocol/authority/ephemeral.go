@@ -27,14 +27,36 @@ import (
 //
 // But ephemeral candidates may all be permanently lost, so a new node must be able to take over,
 // although it has promised nothing. So promises keep the window open only for a limited time after
-// the leader's last write (30 s by default), and the new node waits that long.
+// the leader's last write (30 s by default), and the new node waits that long. Each write states that
+// limit, so the nodes need not agree on it in advance.
 
-// promiseLimitLeases is Params.PromiseLimit in authority leases. Safety needs all nodes to agree on it.
-const promiseLimitLeases = 15
+// DefaultPromiseLimit returns the promise limit of a root register that states none. That is part of
+// the register's format. To change the limit, change setPromiseLimit.
+func (p Params) DefaultPromiseLimit() time.Duration { return 15 * p.Lease() }
 
-// PromiseLimit returns how long after a leader's last write the promises of ephemeral members can
-// keep its window open (E1). It is also how long new members wait after all others have crashed (E2).
-func (p Params) PromiseLimit() time.Duration { return promiseLimitLeases * p.Lease() }
+// PromiseLimit returns how long after this write the promises of ephemeral members can keep the
+// leader's window open (E1). It is also how long new members wait after all others have crashed (E2).
+func (r *Root) PromiseLimit() time.Duration {
+	if r.PromiseLimitMs == 0 {
+		return r.Params.DefaultPromiseLimit()
+	}
+
+	return time.Duration(r.PromiseLimitMs) * time.Millisecond
+}
+
+// setPromiseLimit chooses the promise limit for a leader's write.
+func (r *Root) setPromiseLimit() {
+	if !r.Ephemeral {
+		return
+	}
+
+	r.PromiseLimitMs = r.Params.DefaultPromiseLimit().Milliseconds()
+}
+
+// promisesEnd returns the time up to which promises may extend a window after a write of root.
+func promisesEnd(root *Root, sent clock.Instant) clock.Instant {
+	return sent.Add(leases.SubDrift(root.PromiseLimit()))
+}
 
 // ErrMemberKind means that an ephemeral node found a cluster of fixed members, or the reverse.
 var ErrMemberKind = errors.New("ephemeral and fixed members cannot be mixed")
@@ -56,13 +78,11 @@ func (m *Machine) checkMemberKind(root *Root) error {
 
 // limitPromisedWindow returns the end of a window that promises would extend to until (E1).
 func (m *Machine) limitPromisedWindow(until clock.Instant) clock.Instant {
-	root := &m.root
-	if !root.Ephemeral || !m.on(rules.PromiseLimit) { // m.on is always true outside tests
+	if !m.root.Ephemeral || !m.on(rules.PromiseLimit) { // m.on is always true outside tests
 		return until
 	}
 
-	limit := m.leader.lastWriteSent.Add(leases.SubDrift(root.Params.PromiseLimit()))
-	return min(until, limit)
+	return min(until, m.leader.promisesEnd)
 }
 
 // awaitsPromiseLimit reports whether this node is no takeover candidate, but may take over once the

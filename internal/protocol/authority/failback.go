@@ -410,6 +410,7 @@ func (m *Machine) finishImport(now clock.Instant) Action {
 	// what the writes that extend the window do; see nextRoot.
 	next.Voters = m.voterRecord()
 	next.Candidates = m.nextCandidates()
+	next.setPromiseLimit()
 	if m.node.Ceiling > next.Ceiling() {
 		next.CeilingMs = m.node.Ceiling.Milliseconds()
 	}

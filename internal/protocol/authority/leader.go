@@ -38,9 +38,9 @@ type leaderState struct {
 	nextPoll   clock.Instant
 	raiseTask  *task // the latest RaiseEpoch, or nil
 
-	lastWriteSent clock.Instant // start of the request that wrote lastWrite
-	unconfirmed   bool          // the latest window write is not known to have succeeded
-	polls         uint64        // number of polls so far, which is also the latest one's nonce
+	promisesEnd clock.Instant // the latest end of a window that ephemeral members' promises extend (E1)
+	unconfirmed bool          // the latest window write is not known to have succeeded
+	polls       uint64        // number of polls so far, which is also the latest one's nonce
 
 	// The search for a successor.
 	closedSince  clock.Instant     // since when the leader has needed a window and had none; otherwise 0

@@ -70,6 +70,10 @@ type Root struct {
 	// the bootstrap, and never changes.
 	Ephemeral bool `json:"ephemeral,omitempty"`
 
+	// PromiseLimitMs is the limit that the leader of ephemeral members observes, or 0 if the register
+	// states none. See PromiseLimit.
+	PromiseLimitMs int64 `json:"promise_limit_ms,omitempty"`
+
 	// Level is the feature level of the cluster. It never falls.
 	Level uint32 `json:"level,omitempty"`
 
@@ -208,6 +212,9 @@ func (r *Root) Grace() time.Duration { return leases.AddDrift(r.Ceiling()) }
 
 // rootFormat is the version of the encoding that this release reads and writes.
 const rootFormat = 1
+
+// maxPromiseLimit is the longest promise limit that a valid register states.
+const maxPromiseLimit = 24 * time.Hour
 
 // Limits of the lists in a Root. The leader writes all of them with every renewal.
 const (
@@ -394,8 +401,12 @@ func (r *Root) validate() error {
 // validateClaimed checks the fields that an unclaimed register does not need.
 func (r *Root) validateClaimed() error {
 	validTTL := func(d time.Duration) bool { return leases.MinTTL <= d && d <= leases.MaxTTL }
+	limitInRange := r.Params.LeaseMs <= r.PromiseLimitMs && r.PromiseLimitMs <= maxPromiseLimit.Milliseconds()
 
 	switch {
+	case r.PromiseLimitMs != 0 && !limitInRange:
+		want := fmt.Sprintf("%d to %d", r.Params.LeaseMs, maxPromiseLimit.Milliseconds())
+		return invalidField("promise_limit_ms", r.PromiseLimitMs, want)
 	case !validTTL(r.Ceiling()) || !validTTL(r.Params.MinGrace()):
 		return invalidField("TTL ceiling", r.Ceiling(), fmt.Sprintf("%v to %v", leases.MinTTL, leases.MaxTTL))
 	case r.Epoch == 0 || r.Epoch > tokens.MaxEpoch || r.RaftEpoch > r.Epoch:

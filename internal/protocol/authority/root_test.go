@@ -98,6 +98,26 @@ func TestRootEncodingIsFixedAndIgnoresUnknownFields(t *testing.T) {
 	}
 }
 
+func TestPromiseLimitEncodingIsFixed(t *testing.T) {
+	for field, want := range map[string]time.Duration{
+		``:                           75 * time.Second, // 15 authority leases
+		`"promise_limit_ms":5000,`:   5 * time.Second,
+		`"promise_limit_ms":100000,`: 100 * time.Second,
+	} {
+		data := strings.Replace(storedRootV1, `"level"`, field+`"level"`, 1)
+
+		root, err := DecodeRoot([]byte(data))
+		if err != nil || root.PromiseLimit() != want || string(root.Encode()) != data {
+			t.Errorf("%q: got %v and %v, want %v and the same encoding", field, root.PromiseLimit(), err, want)
+		}
+	}
+
+	belowLease := strings.Replace(storedRootV1, `"level"`, `"promise_limit_ms":4999,"level"`, 1)
+	if _, err := DecodeRoot([]byte(belowLease)); !errors.Is(err, ErrForeign) {
+		t.Errorf("a limit below the authority lease: got %v, want %v", err, ErrForeign)
+	}
+}
+
 func TestRecoveryKeepsFeatureLevel(t *testing.T) {
 	old := Root{Level: 2}
 	if old.Recovered(someGroup, time.Time{}).Level != 2 {

@@ -163,13 +163,20 @@ func (m *Machine) leaderUnstable(now clock.Instant) bool {
 
 // takeoverDelay returns how much longer than T1 and T2 require a takeover waits.
 func (m *Machine) takeoverDelay(now clock.Instant) time.Duration {
+	delay := m.electionDelay(now)
+
 	// An ephemeral (diskless) node that is no candidate waits until the others' promises can no
 	// longer keep a window open. T2 already covers one authority lease of that. Only this delay is
 	// needed for safety (E2).
 	if m.awaitsPromiseLimit() && m.on(rules.TakeoverLimitWait) {
-		return leases.AddDrift(m.root.Params.PromiseLimit()) - leases.AddDrift(m.lease())
+		return max(delay, leases.AddDrift(m.root.PromiseLimit())-leases.AddDrift(m.lease()))
 	}
 
+	return delay
+}
+
+// electionDelay returns the part of takeoverDelay that only avoids a needless takeover.
+func (m *Machine) electionDelay(now clock.Instant) time.Duration {
 	// An election or an import may outlast the authority lease, and a forced takeover needs time to
 	// notice a live leader (V33). Without a stable quorum, no election is worth waiting for.
 	noStableQuorum := m.quorumLost() || m.leavesRaft(now)

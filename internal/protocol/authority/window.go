@@ -149,9 +149,16 @@ func (m *Machine) writeWindow(now clock.Instant) Action {
 
 	l.nextWrite = now.Add(m.durations.RootWriteInterval)
 	l.unconfirmed = true
-	m.requirePromises(next.Candidates)
+	m.restrictPromises(&next, now)
 
 	return m.write(now, forWindow, next)
+}
+
+// restrictPromises accounts for a write that may take effect without the leader's knowledge. More
+// nodes may then take over, or they may do so sooner (S5, S100).
+func (m *Machine) restrictPromises(next *Root, sent clock.Instant) {
+	m.requirePromises(next.Candidates)
+	m.leader.promisesEnd = min(m.leader.promisesEnd, promisesEnd(next, sent))
 }
 
 // nextRoot returns the root register with the leader's changes. urgent means that they must not wait
@@ -167,6 +174,7 @@ func (m *Machine) nextRoot() (_ Root, urgent bool) {
 	if candidatesChanged {
 		next.Candidates = candidates
 	}
+	next.setPromiseLimit()
 
 	// After a takeover, the leases are collected from the logs of the recorded voters. A write with
 	// other voters whose response was lost counts as a change, because only a new write voids it.
@@ -218,14 +226,14 @@ func (m *Machine) windowWritten(s *Swap, now clock.Instant) {
 	}
 
 	l.lastWrite = s.From + 1
-	l.lastWriteSent = s.sent
+	l.promisesEnd = promisesEnd(&s.root, s.sent)
 	l.unconfirmed = false
 
 	// Candidates that this write dropped can no longer take over. But if its response was lost and
 	// a later read confirmed it, the next write may already be adding others.
 	l.candidates = setOf(s.root.Candidates)
 	if next := m.inflight; next != nil && next.purpose == forWindow {
-		m.requirePromises(next.root.Candidates)
+		m.restrictPromises(&next.root, next.sent)
 	}
 
 	m.extend(s.sent.Add(leases.SubDrift(m.lease())), now, ByArbiter)

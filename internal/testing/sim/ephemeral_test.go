@@ -23,7 +23,7 @@ func newNodeDuringOutage(s *Sim) {
 			s.isolate(3)
 			s.nodes[3].start()
 		}),
-		s.lasts(s.params.PromiseLimit()-s.lease, "n0 serves", func() bool { return s.serving(0) }),
+		s.lasts(s.params.DefaultPromiseLimit()-s.lease, "n0 serves", func() bool { return s.serving(0) }),
 		s.within(3*s.lease, when("n3 has taken over", s.mode(authority.Fallback))),
 	)...)
 }
@@ -38,7 +38,7 @@ func allMembersReplaced(s *Sim) {
 			}
 			s.nodes[3].start()
 		}),
-		s.within(s.params.PromiseLimit()+8*s.lease, when("n3 leads alone", func() bool {
+		s.within(s.params.DefaultPromiseLimit()+8*s.lease, when("n3 leads alone", func() bool {
 			return s.serving(3) && len(s.root.Members) == 1
 		})),
 	)...)

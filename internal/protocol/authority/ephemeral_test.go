@@ -1,0 +1,48 @@
+package authority
+
+import (
+	"testing"
+	"time"
+
+	"github.com/coordd/coordd/leases"
+)
+
+// ephemeralNode is like node, and makes the cluster in the root register ephemeral.
+func (w *harness) ephemeralNode(name string) *node {
+	w.put(func(r *Root) { r.Ephemeral = true })
+
+	n := w.node(name)
+	n.cfg.Ephemeral = true
+
+	return n
+}
+
+// A leader of another release may observe another limit.
+func TestNewNodeWaitsForStoredPromiseLimit(t *testing.T) {
+	for _, limit := range []time.Duration{3 * lease, 20 * lease} {
+		w := newHarness(t)
+		w.raftRoot()
+		w.put(func(r *Root) { r.PromiseLimitMs = limit.Milliseconds() })
+
+		n := w.ephemeralNode("new").asFollower()
+		for n.run(); w.root().Mode == Raft && w.now.Sub(start) < 2*limit; n.run() {
+			w.advance(time.Second)
+		}
+
+		if waited := w.now.Sub(start); waited < leases.AddDrift(limit) || waited > limit+lease {
+			t.Errorf("with a limit of %v: took over after %v", limit, waited)
+		}
+	}
+}
+
+func TestLeaderStoresItsOwnPromiseLimit(t *testing.T) {
+	w := newHarness(t)
+	w.raftRoot()
+	w.put(func(r *Root) { r.PromiseLimitMs = (3 * lease).Milliseconds() })
+
+	w.ephemeralNode("a").asLeader(2).run()
+
+	if got, want := w.root().PromiseLimitMs, params.DefaultPromiseLimit().Milliseconds(); got != want {
+		t.Errorf("got %d ms, want %d", got, want)
+	}
+}
