@@ -44,9 +44,16 @@ func (r *Root) PromiseLimit() time.Duration {
 	return time.Duration(r.PromiseLimitMs) * time.Millisecond
 }
 
-// setPromiseLimit chooses the promise limit for a leader's write.
+// setPromiseLimit chooses the promise limit for a leader's write, whose candidates must be set.
 func (r *Root) setPromiseLimit() {
 	if !r.Ephemeral {
+		return
+	}
+
+	// With a single candidate, one crash leaves none. Its replacement should not have to wait for
+	// promises that it could have made only to itself.
+	if len(r.Candidates) == 1 {
+		r.PromiseLimitMs = r.Params.LeaseMs
 		return
 	}
 

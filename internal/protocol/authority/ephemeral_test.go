@@ -46,3 +46,28 @@ func TestLeaderStoresItsOwnPromiseLimit(t *testing.T) {
 		t.Errorf("got %d ms, want %d", got, want)
 	}
 }
+
+// A new node may see the lower limit, although the leader never learns that it was written (S100).
+func TestLowerPromiseLimitAppliesOnceItIsSent(t *testing.T) {
+	w := newHarness(t)
+	w.raftRoot()
+
+	n := w.ephemeralNode("a").asLeader(2)
+	n.run()
+
+	n.state.Candidates = []string{"a"}
+	n.swap = delayResponse
+	n.run()
+	n.disconnected = true
+
+	if got := w.root().PromiseLimitMs; got != lease.Milliseconds() {
+		t.Fatalf("got a limit of %d ms for the only candidate, want the authority lease", got)
+	}
+
+	w.advance(lease)
+	n.respond(find[RequestPromises](t, n.run()), "a", "b", "c")
+
+	if got := n.remaining(); got != 0 {
+		t.Errorf("promises have extended the window by %v", got)
+	}
+}

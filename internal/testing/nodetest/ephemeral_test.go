@@ -12,6 +12,7 @@ import (
 	"github.com/coordd/coordd/arbiter/setup"
 	"github.com/coordd/coordd/internal/protocol/authority"
 	"github.com/coordd/coordd/internal/testing/race"
+	"github.com/coordd/coordd/leases"
 	"github.com/coordd/coordd/node"
 	"github.com/coordd/coordd/vclock/checkpoints"
 	"github.com/coordd/coordd/vclock/peers"
@@ -103,6 +104,20 @@ func TestEphemeralMemberServesAfterAllHaveCrashed(t *testing.T) {
 		d.wantWithin("the start", d.add(1), 65*time.Second)
 		d.waitSettled()
 		d.eventually("a restore reports lost state", d.lostState)
+	}))
+}
+
+func TestOnlyEphemeralMemberIsReplacedSoonAfterACrash(t *testing.T) {
+	large(t)
+
+	cfg := ephemeralConfig("")
+	cfg.Arbiter.MinGracePeriod = leases.DefaultTTL // as coordd init sets it
+
+	explore(t, deployed(cfg, 1, func(d *deployment) {
+		d.kill(d.replicas...)
+
+		d.wantWithin("the start", d.add(1), 30*time.Second)
+		d.waitSettled()
 	}))
 }
 

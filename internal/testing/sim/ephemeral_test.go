@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/coordd/coordd/internal/protocol/authority"
+	"github.com/coordd/coordd/internal/protocol/rules"
 	"github.com/coordd/coordd/internal/testing/race"
 	"github.com/coordd/coordd/internal/testing/tier"
 )
@@ -42,6 +43,39 @@ func allMembersReplaced(s *Sim) {
 			return s.serving(3) && len(s.root.Members) == 1
 		})),
 	)...)
+}
+
+// n3 is the only member and loses the arbiter, while n0 starts and reaches only the arbiter.
+func onlyMemberCutOff(s *Sim) {
+	s.script(stages(
+		s.settled(0),
+		do("all members crash, and n3 starts", func() {
+			for _, n := range s.nodes[:3] {
+				n.crash(true)
+			}
+			s.nodes[3].start()
+		}),
+		when("n3 leads alone", func() bool { return s.serving(3) && s.root.Mode == authority.Raft }),
+		s.wait(s.lease),
+		do("n3 loses the arbiter, and n0 starts in isolation", func() {
+			s.nodes[3].arbiterCut = forever
+			s.isolate(0)
+			s.nodes[0].start()
+		}),
+		s.within(4*s.lease, when("n0 has taken over", s.mode(authority.Fallback))),
+		s.wait(s.lease),
+	)...)
+}
+
+// The replacement of an only member waits for no promises, so that member must not use any.
+func TestOnlyMemberObservesLowerPromiseLimit(t *testing.T) {
+	race.SkipSlow(t)
+
+	n := ruleCase{"OnlyMember", "S100", rules.PromiseLimit, "I1", ephemeral(onlyMemberCutOff), nil}
+	cfg := n.config(rules.Without(), n.search(t))
+	if r := Run(cfg); r.Violation != nil {
+		t.Error(Report(cfg, r))
+	}
 }
 
 // n1 becomes the leader after it has long been unable to reach n2 (V37).

@@ -24,6 +24,7 @@ import (
 	"github.com/coordd/coordd/internal/config/storeurl"
 	"github.com/coordd/coordd/internal/health"
 	"github.com/coordd/coordd/internal/pki"
+	"github.com/coordd/coordd/leases"
 	coorddv1 "github.com/coordd/coordd/transport/api/coordd/v1"
 )
 
@@ -204,7 +205,20 @@ func initStores(ctx context.Context, s spec, progress io.Writer, warn func(strin
 	}
 
 	fmt.Fprintln(progress, "Initializing the stores.")
-	return setup.Init(ctx, s.stores, s.settings, replicated.Options{})
+
+	// A few crashes can cost ephemeral members all their logs, so they often wait for a whole grace period.
+	settings := s.settings
+	if s.ephemeral {
+		settings.MinGracePeriod = cmp.Or(settings.MinGracePeriod, leases.DefaultTTL)
+	}
+
+	info, err := setup.Init(ctx, s.stores, settings, replicated.Options{})
+	if info.ID == "" {
+		return info, err
+	}
+
+	// An existing arbiter must match only what the file says.
+	return info, s.settings.Match(info.Settings)
 }
 
 func survival(s spec) *coorddv1.Survival {

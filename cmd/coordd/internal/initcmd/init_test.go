@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -144,6 +145,30 @@ func TestRunAgain(t *testing.T) {
 	f.wantChanged("", "a[idp.pem policy.yaml]c[idp.pem policy.yaml]")
 	f.edit("shards: 2", "shards: 3")
 	f.wantRefusal("settings cannot change")
+}
+
+func TestEphemeralClusterHasShorterGracePeriod(t *testing.T) {
+	f := newFixture(t)
+	wantGracePeriod := func(want time.Duration) {
+		t.Helper()
+
+		f.wantChanged("", "a"+newMember+"b"+newMember+"job"+newClient)
+		if saved, err := outputDir("c").load(); err != nil || saved.MinGracePeriod != want {
+			t.Errorf("got %v and %v, want %v", saved.MinGracePeriod, err, want)
+		}
+
+		f.must(os.RemoveAll("c"))
+	}
+
+	f.edit("shards: 2", "ephemeral: true")
+	wantGracePeriod(20 * time.Second)
+
+	f.wipe()
+	f.edit("ephemeral: true", "ephemeral: true\nmin-grace-period: 40s")
+	wantGracePeriod(40 * time.Second)
+
+	f.edit("min-grace-period: 40s", "") // the arbiter exists
+	wantGracePeriod(40 * time.Second)
 }
 
 func TestEphemeral(t *testing.T) {
