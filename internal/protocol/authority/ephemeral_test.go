@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coordd/coordd/arbiter"
 	"github.com/coordd/coordd/leases"
 )
 
@@ -64,6 +65,39 @@ func TestLowerPromiseLimitAppliesOnceItIsSent(t *testing.T) {
 		t.Fatalf("got a limit of %d ms for the only candidate, want the authority lease", got)
 	}
 
+	w.advance(lease)
+	n.respond(find[RequestPromises](t, n.run()), "a", "b", "c")
+
+	if got := n.remaining(); got != 0 {
+		t.Errorf("promises have extended the window by %v", got)
+	}
+}
+
+func TestLateConfirmationKeepsLowerPromiseLimit(t *testing.T) {
+	w := newHarness(t)
+	w.raftRoot()
+
+	n := w.ephemeralNode("a").asLeader(2)
+	n.swap = delayResponse
+	n.run()
+	first := w.reg
+
+	// A read overtakes the first write, whose response is then lost. So is that of the second.
+	n.Loaded(w.now, w.now, first, nil)
+	n.Swapped(n.swaps[0], w.now, &arbiter.UnknownError{Err: errDisconnected})
+
+	n.disconnected = true
+	n.swap = loseResponse
+	n.state.Candidates = []string{"a"}
+	w.advance(time.Second)
+	n.run()
+
+	if got := w.root().PromiseLimitMs; got != lease.Milliseconds() {
+		t.Fatalf("got a limit of %d ms for the only candidate, want the authority lease", got)
+	}
+
+	// A slow read confirms the first write.
+	n.Loaded(start, w.now, first, nil)
 	w.advance(lease)
 	n.respond(find[RequestPromises](t, n.run()), "a", "b", "c")
 

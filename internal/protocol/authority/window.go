@@ -230,10 +230,12 @@ func (m *Machine) windowWritten(s *Swap, now clock.Instant) {
 	l.unconfirmed = false
 
 	// Candidates that this write dropped can no longer take over. But if its response was lost and
-	// a later read confirmed it, the next write may already be adding others.
+	// a later read confirmed it, later writes may already be under way.
 	l.candidates = setOf(s.root.Candidates)
-	if next := m.inflight; next != nil && next.purpose == forWindow {
-		m.restrictPromises(&next.root, next.sent)
+	for _, next := range append(slices.Clip(m.unresolved), m.inflight) {
+		if next != nil && next.purpose == forWindow && next.From > s.From {
+			m.restrictPromises(&next.root, next.sent)
+		}
 	}
 
 	m.extend(s.sent.Add(leases.SubDrift(m.lease())), now, ByArbiter)
