@@ -86,8 +86,15 @@ func (c *domainCluster) Cached(name string) (l *leases.Lease) {
 func (c *domainCluster) Members() (self domains.Member, others []domains.Member) {
 	for _, e := range c.dir.Reachable() {
 		others = append(others, domains.Member{
-			Name: e.Name, Site: e.Site, Address: e.Address, Domains: len(e.Domains), Expiring: isExpiring(e),
-			Stopping: e.Stopping, RecentlyStarted: e.RecentlyStarted, Requested: e.RequestedDomains, Used: e.UsedDomains,
+			Name:            e.Name,
+			Site:            e.Site,
+			Address:         e.Address,
+			Domains:         len(e.Domains),
+			Expiring:        isExpiring(e),
+			Stopping:        e.Stopping,
+			RecentlyStarted: e.RecentlyStarted,
+			Requested:       e.RequestedDomains,
+			Used:            e.UsedDomains,
 		})
 	}
 	return domains.Member{Name: c.cfg.Name, Site: c.cfg.Site, Address: c.cfg.Advertise}, others
