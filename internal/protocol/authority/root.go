@@ -148,7 +148,7 @@ func (p Params) MinGrace() time.Duration { return time.Duration(p.MinGraceMs) * 
 
 // MaxAwaitedTTL returns the longest TTL of the leases that fallback mode lasts for (V35, V38).
 // It is limited because all leases depend on the arbiter meanwhile.
-func (p Params) MaxAwaitedTTL() time.Duration { return 2 * p.MinGrace() }
+func (p Params) MaxAwaitedTTL() time.Duration { return min(3*p.MinGrace(), time.Minute) }
 
 // Owner is the leader that last wrote the root register, or the node that took over.
 type Owner struct {
