@@ -210,8 +210,10 @@ func testRunHeld(t *testing.T, addr string) {
 func testRunSlots(t *testing.T, addr string) {
 	start := func() (*wrapper, string) {
 		file, held := untilRemoved(t)
-		args := []string{"pool", "--slots", "2", "--wait", "1m", "--",
-			"sh", "-c", `echo "$COORDD_SLOT $COORDD_LEASE"; exec "$@"`, "sh"}
+		args := []string{
+			"pool", "--slots", "2", "--wait", "1m", "--",
+			"sh", "-c", `echo "$COORDD_SLOT $COORDD_LEASE"; exec "$@"`, "sh",
+		}
 		return startRun(t, addr, append(args, held...)...), file
 	}
 	wantSlot := func(h *wrapper, want string) {
