@@ -36,6 +36,7 @@ func (n shareNames) established(id string) string { return n.prefix() + "establi
 
 // roster is one list of those leases. It is not modified after newRoster.
 type roster struct {
+	at      leases.Position // to watch from
 	parts   int
 	holders map[int]leases.State // by part
 
@@ -45,8 +46,8 @@ type roster struct {
 	conflict error // a caller has another number of parts; otherwise nil
 }
 
-func newRoster(names shareNames, held []leases.State) *roster {
-	r := &roster{parts: names.parts, holders: map[int]leases.State{}}
+func newRoster(names shareNames, held []leases.State, at leases.Position) *roster {
+	r := &roster{at: at, parts: names.parts, holders: map[int]leases.State{}}
 
 	// All callers see the same times, so a wrong clock only changes who gets the remainder.
 	slices.SortFunc(held, func(a, b leases.State) int {

@@ -43,7 +43,7 @@ func TestQuotas(t *testing.T) {
 
 		// A caller's two leases need not expire together.
 		held = append(held, leases.State{Name: names.established("gone")})
-		r := newRoster(names, held)
+		r := newRoster(names, held, leases.Position{})
 
 		var got [][2]int
 		for _, id := range ids {

@@ -65,7 +65,7 @@ func (s *sharer) run(ctx context.Context) error {
 
 		// A caller with the wrong number must not register, or a correct one that starts just then
 		// would fail too.
-		if err := s.checkParts(ctx); err != nil {
+		if _, err := s.listWithoutConflict(ctx); err != nil {
 			return err
 		}
 
@@ -83,20 +83,21 @@ func (s *sharer) run(ctx context.Context) error {
 	return nil
 }
 
-// checkParts fails if a caller has another number of parts.
-func (s *sharer) checkParts(ctx context.Context) error {
-	r, _, err := s.list(ctx)
+// listWithoutConflict is like list, but also fails if a caller has another number of parts.
+func (s *sharer) listWithoutConflict(ctx context.Context) (*roster, error) {
+	r, err := s.list(ctx)
 	if err != nil {
-		return err
+		return nil, err
 	}
 
-	return r.conflict
+	return r, r.conflict
 }
 
 // serve keeps the caller's quota of parts. It returns when ctx has ended and all work has stopped.
 func (s *sharer) serve(ctx context.Context, id string) error {
 	// Of two callers that have just registered, at least one sees the other here.
-	if err := s.checkParts(ctx); err != nil {
+	r, err := s.listWithoutConflict(ctx)
+	if err != nil {
 		return err
 	}
 
@@ -108,11 +109,6 @@ func (s *sharer) serve(ctx context.Context, id string) error {
 	s.tasks.Go(func() { s.establish(ctx, id) })
 
 	for {
-		r, at, err := s.list(ctx)
-		if err != nil {
-			return err
-		}
-
 		s.setRoster(r)
 
 		q := r.quotaOf(id)
@@ -121,7 +117,12 @@ func (s *sharer) serve(ctx context.Context, id string) error {
 			return err
 		}
 
-		s.awaitChange(ctx, at, len(r.callers))
+		s.awaitChange(ctx, r)
+
+		r, err = s.list(ctx)
+		if err != nil {
+			return err
+		}
 	}
 }
 
@@ -134,16 +135,15 @@ func (s *sharer) establish(ctx context.Context, id string) {
 	}
 }
 
-// list returns the current roster, and a position to watch from. It fails only permanently, or when
-// ctx ends.
-func (s *sharer) list(ctx context.Context) (*roster, leases.Position, error) {
+// list returns the current roster. It fails only permanently, or when ctx ends.
+func (s *sharer) list(ctx context.Context) (*roster, error) {
 	for {
 		held, at, err := s.tryList(ctx)
 		if err == nil {
-			return newRoster(s.names, held), at, nil
+			return newRoster(s.names, held, at), nil
 		}
 		if !errors.Is(err, leases.ErrExhausted) || ctx.Err() != nil {
-			return nil, leases.Position{}, err
+			return nil, err
 		}
 
 		s.client.pause(ctx, maxListInterval)
@@ -173,12 +173,12 @@ func (s *sharer) setRoster(r *roster) {
 }
 
 // awaitChange returns when the leases should be listed again.
-func (s *sharer) awaitChange(ctx context.Context, from leases.Position, callers int) {
+func (s *sharer) awaitChange(ctx context.Context, r *roster) {
 	c := s.client
 
 	// Shards have no revisions.
-	if inFallbackMode := from.Revision == 0; inFallbackMode {
-		c.pause(ctx, time.Duration(max(callers, 1))*fallbackListInterval)
+	if inFallbackMode := r.at.Revision == 0; inFallbackMode {
+		c.pause(ctx, time.Duration(max(len(r.callers), 1))*fallbackListInterval)
 		return
 	}
 
@@ -187,7 +187,7 @@ func (s *sharer) awaitChange(ctx context.Context, from leases.Position, callers 
 	ctx, cancel := context.WithTimeout(ctx, maxListInterval)
 	defer cancel()
 
-	for batch, err := range c.Watch(ctx, s.names.prefix(), From(from)) {
+	for batch, err := range c.Watch(ctx, s.names.prefix(), From(r.at)) {
 		if err != nil {
 			c.pause(ctx, backoffCap) // a member that refuses watches is polled instead
 		}
